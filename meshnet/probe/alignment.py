@@ -5,71 +5,125 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.extensions.verdicts import Drop, Jump, Return
-from meshnet.core.rules.ruleset import RuleSet, Table
+from meshnet.core.rules.ruleset import Chain, RuleSet, Table
 from meshnet.probe.trace import MatchedRule, find_target
 
 Path = tuple[MatchedRule, ...]
+Position = tuple[str, str, int]
+"""A rule's table, chain and number."""
+
+NAT_VERDICTS = ("DNAT", "SNAT", "REDIRECT", "MASQUERADE")
+MAX_KERNEL_PRIORITY = 1 << 31
+
+
+class _Slot(NamedTuple):
+    """The type, hook and priority of a base chain."""
+
+    kind: str = ""
+    hook: str = ""
+    priority: int = 0
 
 
 def align(
     predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool, is_refused: bool = False
 ) -> tuple[Path, Path]:
     """Return (predicted, real). With ``has_two_sources``, nftables and iptables-legacy reported separately."""
-    optional = {position for table in rules.tables for position in _optional_positions(table)}
     tied = _tied_tables(rules)
-    if predicted and predicted[-1].table in tied and isinstance(find_target(rules, predicted[-1]), Drop | Reject):
-        # The other tied chains ran only if they came first.
-        optional |= {rule.position for rule in (*predicted, *real) if rule.table in tied - {predicted[-1].table}}
-    optional |= set(_preempted_by_nat(predicted, real, rules))
+    optional: set[Position] = set()
+    for table in rules.tables:
+        optional.update(_optional_positions(table))
+    optional.update(_preempted_by_drop(predicted, real, rules, tied))
+    optional.update(_preempted_by_nat(predicted, real, rules))
     if is_refused and real and isinstance(find_target(rules, real[-1]), Tproxy):
         # Without a listener, the packet ends there. The prediction assumes one, and says separately that it is missing.
-        optional |= {rule.position for rule in predicted[len(real) :]}
-    predicted, real = (
-        tuple(replace(rule, optional=rule.position in optional) for rule in path) for path in (predicted, real)
-    )
+        optional.update(rule.position for rule in predicted[len(real) :])
+    predicted = _mark_optional(predicted, optional)
+    real = _mark_optional(real, optional)
+
     if has_two_sources:
         return predicted, _in_chain_order(real, predicted)
-    is_reordered = Counter(_required(predicted)) == Counter(_required(real))
-    return (_in_chain_order(predicted, real) if tied and is_reordered else predicted), real
+    has_same_rules = Counter(_required(predicted)) == Counter(_required(real))
+    if tied and has_same_rules:
+        return _in_chain_order(predicted, real), real
+    return predicted, real
 
 
-def _preempted_by_nat(predicted: Path, real: Path, rules: RuleSet) -> Iterator[tuple[str, str, int]]:
-    """Yield the rules of nat chains that run only if they come before the tied chain that translates."""
-    translations = {
-        slot: rule.table
-        for slot, rule in _with_slots(predicted, rules)
-        if slot[0] == "nat" and rule.verdict.startswith(("DNAT", "SNAT", "REDIRECT", "MASQUERADE"))
-    }
-    for slot, rule in (*_with_slots(predicted, rules), *_with_slots(real, rules)):
-        if translations.get(slot, rule.table) != rule.table:
+def _mark_optional(path: Path, optional: set[Position]) -> Path:
+    return tuple(replace(rule, optional=rule.position in optional) for rule in path)
+
+
+def _preempted_by_drop(predicted: Path, real: Path, rules: RuleSet, tied: set[str]) -> Iterator[Position]:
+    """Yield the rules of tied tables that run only if they come before the one that stops the packet."""
+    if not predicted:
+        return
+    last_rule = predicted[-1]
+    if last_rule.table not in tied or not isinstance(find_target(rules, last_rule), Drop | Reject):
+        return
+    for rule in (*predicted, *real):
+        if rule.table in tied and rule.table != last_rule.table:
             yield rule.position
 
 
-def _with_slots(path: Path, rules: RuleSet) -> Iterator[tuple[tuple[str, str, int], MatchedRule]]:
-    """Yield each rule with the type, hook and priority of the base chain that led to it."""
+def _preempted_by_nat(predicted: Path, real: Path, rules: RuleSet) -> Iterator[Position]:
+    """Yield the rules of nat chains that run only if they come before the tied chain that translates."""
+    translating_tables = {}
+    for slot, rule in _with_slots(predicted, rules):
+        if slot.kind == "nat" and rule.verdict.startswith(NAT_VERDICTS):
+            translating_tables[slot] = rule.table
+    for path in (predicted, real):
+        for slot, rule in _with_slots(path, rules):
+            if slot in translating_tables and translating_tables[slot] != rule.table:
+                yield rule.position
+
+
+def _with_slots(path: Path, rules: RuleSet) -> Iterator[tuple[_Slot, MatchedRule]]:
+    """Yield each rule with the slot of the base chain that led to it."""
     slots = {}
     for rule in path:
-        table = rules.table(rule.table)
-        if table and (chain := table.chain(rule.chain)) and (base := table.base_chain_info(chain)):
-            slots[rule.table] = base.kind, base.hook, base.priority
-        yield slots.get(rule.table, ("", "", 0)), rule
+        if slot := _find_slot(rule, rules):
+            slots[rule.table] = slot
+        yield slots.get(rule.table, _Slot()), rule
 
 
-def _required(path: Path) -> Iterator[tuple[str, str, int]]:
+def _find_slot(rule: MatchedRule, rules: RuleSet) -> _Slot | None:
+    """Return the slot of a rule's chain, if that is a base chain."""
+    table = rules.table(rule.table)
+    if table is None:
+        return None
+    chain = table.chain(rule.chain)
+    if chain is None:
+        return None
+    base = table.base_chain_info(chain)
+    if base is None:
+        return None
+    return _Slot(base.kind, base.hook, base.priority)
+
+
+def _required(path: Path) -> Iterator[Position]:
     return (rule.position for rule in path if not rule.optional)
 
 
 def _tied_tables(rules: RuleSet) -> set[str]:
-    slots = defaultdict(list)
+    """Return the tables with a chain that shares its hook and priority with another chain.
+
+    Their order depends on when they were registered, which no listing shows.
+    """
+    tables_by_slot = defaultdict(list)
     for table in rules.tables:
         for chain in table.chains:
-            if chain.rules and (base := table.base_chain_info(chain)):
-                slots[base.hook, base.priority].append(table.name)
-    return {name for names in slots.values() if len(names) > 1 for name in names}
+            base = table.base_chain_info(chain)
+            if base and chain.rules:
+                tables_by_slot[base.hook, base.priority].append(table.name)
+    tied = set()
+    for names in tables_by_slot.values():
+        if len(names) > 1:
+            tied.update(names)
+    return tied
 
 
 def _in_chain_order(path: Path, model: Path) -> Path:
@@ -84,19 +138,25 @@ def _in_chain_order(path: Path, model: Path) -> Path:
             ordered.append(queue.popleft())
             if not ordered[-1].optional:
                 break
-    return (*ordered, *(rule for queue in queues.values() for rule in queue))
+    for unvisited in queues.values():
+        ordered += unvisited
+    return tuple(ordered)
 
 
-def _optional_positions(rule_table: Table) -> Iterator[tuple[str, str, int]]:
+def _only_logs(chain: Chain) -> bool:
+    return all(rule.target.is_passive or isinstance(rule.target, Return) for rule in chain.rules)
+
+
+def _is_link_layer(chain: Chain) -> bool:
+    """Return whether a chain sees frames. The reader gives those priorities beyond the kernel's range."""
+    return chain.base is not None and abs(chain.base.priority) > MAX_KERNEL_PRIORITY
+
+
+def _optional_positions(rule_table: Table) -> Iterator[Position]:
     """Yield the unpredictable rules without an effect, and the rules of the logging chains that they jump to."""
     chains = {chain.name: chain.rules for chain in rule_table.chains}
-    logging_chains = {
-        name
-        for name, rules in chains.items()
-        if all(rule.target.is_passive or isinstance(rule.target, Return) for rule in rules)
-    }
-    # Link-layer chains have priorities beyond the kernel's range, and are not traced.
-    skippable = {chain.name for chain in rule_table.chains if chain.base and abs(chain.base.priority) > 1 << 31}
+    logging_chains = {chain.name for chain in rule_table.chains if _only_logs(chain)}
+    skippable = {chain.name for chain in rule_table.chains if _is_link_layer(chain)}  # these are not traced
     for name, rules in chains.items():
         for number, rule in enumerate(rules, 1):
             if not any(match.may_be_undecided for match in rule.matches):
@@ -108,4 +168,6 @@ def _optional_positions(rule_table: Table) -> Iterator[tuple[str, str, int]]:
             elif not rule.target.is_passive:
                 continue
             yield rule_table.name, name, number
-    yield from ((rule_table.name, name, index + 1) for name in skippable for index in range(len(chains[name])))
+    for name in skippable:
+        for number, _ in enumerate(chains[name], 1):
+            yield rule_table.name, name, number

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
-import struct
 import time
 
 from meshnet.core.model.cidr import LOCALHOST, Family
@@ -48,7 +47,15 @@ def _find_proxy_port(spec: Spec, family: Family, target: tuple[str, int], timeou
         readable, _, _ = select.select(listeners, [], [], timeout)
         for listener in readable:
             connection = stack.enter_context(listener.accept()[0])
-            level, size = (socket.SOL_IP, 16) if family == 4 else (socket.IPPROTO_IPV6, 28)
-            if struct.unpack_from("!H", connection.getsockopt(level, SO_ORIGINAL_DST, size), 2) == (target[1],):
+            if _original_port(connection, family) == target[1]:
                 return int(listener.getsockname()[1])
     raise OSError("another program accepted it")
+
+
+def _original_port(connection: socket.socket, family: Family) -> int:
+    """Return the port that a redirected connection was opened to."""
+    if family == 4:
+        address = connection.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16)  # struct sockaddr_in
+    else:
+        address = connection.getsockopt(socket.IPPROTO_IPV6, SO_ORIGINAL_DST, 28)  # struct sockaddr_in6
+    return int.from_bytes(address[2:4])

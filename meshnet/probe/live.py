@@ -47,12 +47,12 @@ def verify_by_tracing(
         probes, unreached = subject.probes(testbed.layout)
         # A sidecar has all of its ports or none, so a missing one is a fault. A host may have several proxies.
         groups = [[proxy] for proxy in proxies] if subject.has_hosts else [proxies]
-        stand_ins = [proxy for group in groups if _listen(pod, group, stack) for proxy in group]
+        stand_ins = []
+        for group in groups:
+            if _listen(pod, group, stack):
+                stand_ins += group
         judge = Judge(
-            {
-                family: next((rule_set for rule_set in rules if rule_set.family == family), RuleSet(family))
-                for family in (4, 6)
-            },
+            _by_family(rules),
             listening_sockets(pod),
             proxies,
             frozenset(_forwarding(testbed)),
@@ -79,7 +79,16 @@ def verify_by_tracing(
     return Verification(tuple(judged), tuple(dict.fromkeys(skipped))), stand_ins
 
 
+def _by_family(rules: Sequence[RuleSet]) -> dict[Family, RuleSet]:
+    """Return a rule set for both families, which is empty if the pod has none."""
+    by_family: dict[Family, RuleSet] = {4: RuleSet(4), 6: RuleSet(6)}
+    for rule_set in rules:
+        by_family[rule_set.family] = rule_set
+    return by_family
+
+
 def _listen(pod: Namespace, configs: list[ListenerConfig], stack: ExitStack) -> bool:
+    """Open test listeners until ``stack`` closes. Return False, and open none, if a port is in use."""
     try:
         with pod.entered():
             stack.enter_context(Listeners(configs))
@@ -89,6 +98,7 @@ def _listen(pod: Namespace, configs: list[ListenerConfig], stack: ExitStack) -> 
 
 
 def _forwarding(testbed: ProbeTestbed) -> Iterator[tuple[Family, str]]:
+    """Yield each (family, interface) from which the pod forwards packets."""
     for link in testbed.layout.links:
         keys = {4: f"net/ipv4/conf/{link.interface}/forwarding", 6: FORWARDING_SYSCTLS[6]}
         for family in testbed.families:

@@ -20,7 +20,7 @@ from meshnet.core.rules.ruleset import RuleSet
 from meshnet.core.rules.walk import final_target
 from meshnet.probe.cases.flows import Probe
 from meshnet.probe.listen import ListenerConfig
-from meshnet.probe.trace import MatchedRule, event_table, find_target, matched_rules, redirect_port
+from meshnet.probe.trace import MatchedRule, event_table, find_chain, find_target, matched_rules, redirect_port
 from meshnet.probe.traffic import sink
 from meshnet.probe.verify import ProbeResult, probe_result
 
@@ -40,7 +40,7 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Judge:
-    """The state of a namespace while the probes run.
+    """Decides the outcome of probes, from the state of their namespace while they run.
 
     ``proxies``: the listeners that the specs expect.
     ``forwarding``: each (family, interface) from which packets are forwarded.
@@ -64,6 +64,7 @@ class Judge:
         return flow.forwarded and (flow.family, flow.interface) not in self.forwarding
 
     def result(self, probe: Probe, events: list[Event], send_error: str = "") -> ProbeResult:
+        """Return where a probe went, according to its trace events."""
         flow = probe.flow
         if not events:
             return probe_result(probe, f"not sent: {send_error}" if send_error else "dropped")
@@ -73,18 +74,26 @@ class Judge:
             return self._judge_forward(probe, target, events)
         port = self._find_port(flow, events)
         if stop := self._find_stop(flow.family, events):
-            return replace(probe_result(probe, self._judge_stop(probe, stop, port)), blocked_by=stop.firewall)
-        way_out = sink.find_exit(events)
-        if port is None:
-            return probe_result(probe, "direct" if way_out or self.is_unforwarded(flow) else "dropped")
-        if way_out is None:  # for example, TPROXY without its policy rule
-            return probe_result(probe, "dropped")
-        return probe_result(probe, self._receiver(probe, port) if way_out is sink.Exit.SOCKET else "redirected")
+            outcome = self._judge_stop(probe, stop, port)
+            return replace(probe_result(probe, outcome), blocked_by=stop.firewall)
+        outcome = self._judge_exit(probe, sink.find_exit(events), port)
+        return probe_result(probe, outcome)
+
+    def _judge_exit(self, probe: Probe, way_out: sink.Exit | None, port: int | None) -> str:
+        """Return the outcome of a probe that no rule stopped. ``port`` is where a rule has sent it."""
+        if port is None and (way_out or self.is_unforwarded(probe.flow)):
+            return "direct"
+        if port is None or way_out is None:  # routing lost it, as with TPROXY without its policy rule
+            return "dropped"
+        if way_out is sink.Exit.SOCKET:
+            return self._receiver(probe, port)
+        return "redirected"
 
     def _judge_stray(self, probe: Probe, events: list[Event]) -> ProbeResult:
-        """Only whether the segment gets through counts. Many firewalls drop such segments too, even direct ones."""
+        """Judge a stray segment only by whether it gets through. Many firewalls drop even the direct ones."""
         is_for_host = probe.flow.direction == "in" and not probe.flow.forwarded
-        if sink.find_exit(events) is (sink.Exit.SOCKET if is_for_host else sink.Exit.LINK):
+        destination = sink.Exit.SOCKET if is_for_host else sink.Exit.LINK
+        if sink.find_exit(events) is destination:
             return probe_result(probe, "direct")
         stop = self._find_stop(probe.flow.family, events)
         if stop and stop.firewall and probe.predicted.disposition == "direct":
@@ -113,14 +122,18 @@ class Judge:
         flow, predicted = probe.flow, probe.predicted
         if not stop.firewall:
             return stop.outcome
-        is_left_to_firewall = not self.owns_inbound if flow.direction == "in" else self.is_shared
+        is_left_to_firewall = self.is_shared
+        if flow.direction == "in":
+            is_left_to_firewall = not self.owns_inbound
         if port is None and predicted.disposition == "direct" and is_left_to_firewall:
             return "direct"
         if not self.is_shared:
             return stop.outcome
         if port is not None and (flow.direction, flow.interface) == ("in", self.unknown_interface):
             return self._receiver(probe, port)
-        return f"{stop.outcome} by the firewall" if stop.outcome == predicted.disposition else stop.outcome
+        if stop.outcome == predicted.disposition:  # the right outcome, but it proves nothing about meshnet's rules
+            return f"{stop.outcome} by the firewall"
+        return stop.outcome
 
     def _find_port(self, flow: Flow, events: list[Event]) -> int | None:
         """Return the port that the probe is sent to, unless that is another program's business."""
@@ -133,6 +146,7 @@ class Judge:
         return port
 
     def _receiver(self, probe: Probe, port: int) -> str:
+        """Return the outcome of a probe that is delivered to a local port."""
         flow = probe.flow
         key = (flow.transport, port)
         listeners = [
@@ -144,18 +158,28 @@ class Judge:
             return f"refused: the proxy listens only on {listeners[0]}"
         if probe.predicted.port is not None:
             return probe.predicted.disposition if port == probe.predicted.port else f"port {port}"
-        return next((proxy.name for proxy in self.proxies if (proxy.transport, proxy.port) == key), f"port {port}")
+        for proxy in self.proxies:
+            if (proxy.transport, proxy.port) == key:
+                return proxy.name
+        return f"port {port}"
 
     def _find_stop(self, family: Family, events: list[Event]) -> Stop | None:
-        stops = (stop_at(self.rules[family], event) for event in events if not sink.is_own(event))
-        return next(filter(None, stops), None)
+        for event in events:
+            if sink.is_own(event):  # the sink drops every probe that gets through
+                continue
+            if stop := stop_at(self.rules[family], event):
+                return stop
+        return None
 
 
 def _can_receive(listener: ListeningSocket, flow: Flow) -> bool:
-    """REDIRECT sends local traffic to loopback, and other traffic to its interface's address. TPROXY has checked."""
-    if listener.address is None or listener.transparent:
+    """Return whether a listener is bound to the address at which an intercepted flow arrives."""
+    if listener.address is None or listener.transparent:  # TPROXY has already found its socket
         return True
-    return LOOPBACK[flow.family].contains(flow.family, listener.address) == (flow.direction == "out")
+    # REDIRECT sends local traffic to loopback, and other traffic to its interface's address.
+    is_on_loopback = LOOPBACK[flow.family].contains(flow.family, listener.address)
+    is_local_traffic = flow.direction == "out"
+    return is_on_loopback == is_local_traffic
 
 
 def _is_own(matched: MatchedRule) -> bool:
@@ -181,8 +205,7 @@ def _is_own_capture(rules: RuleSet, matched: MatchedRule) -> bool:
 def stop_at(rules: RuleSet, event: Event) -> Stop | None:
     """Return how an event ends its packet, or None if the packet goes on."""
     name = event_table(rules, event)
-    table = rules.table(name)
-    chain = table.chain(event.chain) if table else None
+    chain = find_chain(rules, name, event.chain)
     chain_name = printable(f"{name} {event.chain}")
     is_dropped = event.verdict == "DROP"  # iptables-legacy reports no verdict, so the rules are consulted too
     if chain is None or not 0 <= event.number <= len(chain.rules):

@@ -21,7 +21,8 @@ from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.verdicts import Jump
 from meshnet.core.rules.match import Match, PacketTest
 from meshnet.core.rules.packet import ACK, SYN, TCP, Packet, Sock
-from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table
+from meshnet.core.rules.ruleset import Rule, RuleSet, Table
+from meshnet.core.rules.trace import Trace
 from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.results import ProbeResult, UntouchedRule
 from meshnet.simulate.walk import PacketResult, SimulatedNamespace
@@ -39,7 +40,8 @@ class _Switch(Match):
         self.rule = rule
         self.is_on = True
         self._is_inet = table.startswith("inet ")
-        self.place = None if self._is_inet else family, table, chain, rule.text
+        own_family = None if self._is_inet else family  # both families share the rules of an inet table
+        self.place = (own_family, table, chain, rule.text)
 
     def build_test(self, _simulator: Any) -> PacketTest:
         return lambda _: self.is_on
@@ -66,19 +68,22 @@ class Proof:
         self._is_own = is_own
         self._switches: list[_Switch] = []
         self._proven: set[_Switch] = set()
-        self._rule_sets = [
-            replace(rule_set, tables=tuple(self._with_switches(rule_set.family, table) for table in rule_set.tables))
-            for rule_set in rule_sets
-        ]
+        self._rule_sets: list[RuleSet] = []
+        for rule_set in rule_sets:
+            tables = tuple(self._with_switches(rule_set.family, table) for table in rule_set.tables)
+            self._rule_sets.append(replace(rule_set, tables=tables))
 
     def _with_switches(self, family: Family, table: Table) -> Table:
-        def convert(chain: Chain) -> Chain:
-            switches = [_Switch(family, table.name, chain.name, rule) for rule in filter(self._is_own, chain.rules)]
-            self._switches += switches
-            rules = tuple(replace(switch.rule, matches=(*switch.rule.matches, switch)) for switch in switches)
-            return replace(chain, rules=rules, policy=chain.policy and "ACCEPT")
-
-        return replace(table, chains=tuple(map(convert, table.chains)))
+        """Return a table with only the own rules, each behind a switch, and without a policy that drops."""
+        chains = []
+        for chain in table.chains:
+            rules = []
+            for rule in filter(self._is_own, chain.rules):
+                switch = _Switch(family, table.name, chain.name, rule)
+                self._switches.append(switch)
+                rules.append(replace(rule, matches=(*rule.matches, switch)))
+            chains.append(replace(chain, rules=tuple(rules), policy=chain.policy and "ACCEPT"))
+        return replace(table, chains=tuple(chains))
 
     def add_rules(self, rule_ids: Collection[tuple[Family, str]]) -> None:
         """Count these rules as proven, and each jump that is the only way to one."""
@@ -88,9 +93,11 @@ class Proof:
                 jumps[switch.family, switch.table, switch.rule.target.chain].append(switch)
         pending = [switch for switch in self._switches if (switch.family, switch.rule.id) in rule_ids]
         while pending:
-            self._proven.add(switch := pending.pop())
+            switch = pending.pop()
+            self._proven.add(switch)
             callers = jumps.pop((switch.family, switch.table, switch.chain), [])
-            pending += callers if len(callers) == 1 else []
+            if len(callers) == 1:
+                pending += callers
 
     def add_probes(
         self, probes: Mapping[ProbeResult, bool], routing: Collection[RoutingEntry], sets: tuple[IpSet, ...]
@@ -101,10 +108,9 @@ class Proof:
 
     def _add_probe(self, namespace: SimulatedNamespace, probe: ProbeResult, has_reply: bool) -> None:
         outcome, path = _simulate(namespace, probe.flow, has_reply)
-        if outcome.end != (probe.observed if probe.observed in UNINTERCEPTED else "intercepted"):
-            return
-        if not outcome.is_answered:
-            return
+        real_end = probe.observed if probe.observed in UNINTERCEPTED else "intercepted"
+        if outcome.end != real_end or not outcome.is_answered:
+            return  # the simulator can't reproduce this probe
         for switch in path - self._proven:
             switch.is_on = False
             changed, _ = _simulate(namespace, probe.flow, has_reply)
@@ -164,34 +170,61 @@ def _with_namespaces(
 def _simulate(namespace: SimulatedNamespace, flow: Flow, has_reply: bool) -> tuple[_Outcome, set[_Switch]]:
     """Return a probe's outcome, and the rules that it matched."""
     namespace.reset()
-    packet, sender = namespace.build_packet(replace(flow, transparent=True) if flow.mark else flow)
+    # A marked probe imitates the proxy, which may send from its client's address.
+    is_transparent = flow.transparent or bool(flow.mark)
+    packet, sender = namespace.build_packet(replace(flow, transparent=is_transparent))
     if sender:
         namespace.sockets.connect(sender)
-    result = namespace.send(packet, sender) if sender else namespace.receive(packet, flow.interface)
-    trace = namespace.trace(result)
-    hops = trace.hops
-    is_answered = True
-    # A transparent UDP listener doesn't answer, and neither does a remote host, except to the return path's probes.
-    is_silent = flow.transport != "tcp" and (packet.tproxy_socket is not None or flow.direction == "in")
-    if has_reply and not is_silent and (result.end == "delivered" or (result.end == "left" and flow.transparent)):
-        reply = namespace.trace(_reply(namespace, result))
-        hops += reply.hops
-        is_answered = (reply.end, reply.source_port) == ("delivered" if sender else "left", flow.port)
-    if flow.state == "INVALID" and trace.disposition != "undecided":
-        is_for_host = flow.direction == "in" and not flow.forwarded
-        gets_through = trace.end == "delivered" if is_for_host else trace.disposition == "direct"
-        outcome = _Outcome("direct" if gets_through else "dropped")
-    elif trace.disposition in (*UNINTERCEPTED, "undecided"):
-        outcome = _Outcome(trace.disposition, 0, is_answered)
+        result = namespace.send(packet, sender)
     else:
-        outcome = _Outcome("intercepted", trace.port, is_answered)
-    return outcome, {match for hop in hops if hop.rule for match in hop.rule.matches if isinstance(match, _Switch)}
+        result = namespace.receive(packet, flow.interface)
+    request = namespace.trace(result)
+    switches = _switches_on(request)
+
+    is_answered = True
+    if has_reply and _gets_reply(flow, packet, result):
+        reply = namespace.trace(_reply(namespace, result))
+        switches |= _switches_on(reply)
+        back_at_sender = "delivered" if sender else "left"
+        is_answered = reply.end == back_at_sender and reply.source_port == flow.port
+    return _outcome(flow, request, is_answered), switches
+
+
+def _gets_reply(flow: Flow, packet: Packet, result: PacketResult) -> bool:
+    """Return whether anything in the testbed answers a probe."""
+    if flow.transport != "tcp" and (packet.tproxy_socket is not None or flow.direction == "in"):
+        return False  # a transparent UDP listener is silent
+    if result.end == "left":
+        return flow.transparent  # a remote host answers only the return path's probes
+    return result.end == "delivered"
+
+
+def _outcome(flow: Flow, request: Trace, is_answered: bool) -> _Outcome:
+    if flow.state == "INVALID" and request.disposition != "undecided":
+        if flow.direction == "in" and not flow.forwarded:
+            gets_through = request.end == "delivered"
+        else:
+            gets_through = request.disposition == "direct"
+        return _Outcome("direct" if gets_through else "dropped")
+    if request.disposition in (*UNINTERCEPTED, "undecided"):
+        return _Outcome(request.disposition, 0, is_answered)
+    return _Outcome("intercepted", request.port, is_answered)
+
+
+def _switches_on(trace: Trace) -> set[_Switch]:
+    """Return the switches of the rules that a packet matched."""
+    switches: set[_Switch] = set()
+    for hop in trace.hops:
+        if hop.rule:
+            switches.update(match for match in hop.rule.matches if isinstance(match, _Switch))
+    return switches
 
 
 def _reply(namespace: SimulatedNamespace, result: PacketResult) -> PacketResult:
     request = result.packet
     server = request.family, request.protocol, request.destination, request.port
-    reply = Packet(*server, request.source, request.source_port, SYN | ACK if request.protocol == TCP else 0, 0)
+    flags = SYN | ACK if request.protocol == TCP else 0
+    reply = Packet(*server, request.source, request.source_port, flags, 0)
     if result.end == "left":
         return namespace.receive(reply, request.out_interface)
     return namespace.send(reply, Sock("", *server, transparent=True))
@@ -205,18 +238,22 @@ def _network(flows: Iterable[Flow], way_out: str, routing: Collection[RoutingEnt
     # REDIRECT needs an address on the interface, even if no probe is for it.
     spare = tuple(address for name, own in addresses.items() if name != "lo" for address in own)
     families: tuple[Family, ...] = (4, 6)
-    default_routes = (unicast_route(Cidr(family, 0, 0), way_out) for family in families)
-    return NetworkConfig(
-        tuple(Link(name, tuple(own) or spare) for name, own in addresses.items()),
-        (*default_routes, *(entry for entry in routing if isinstance(entry, Route))),
-        tuple(entry for entry in routing if isinstance(entry, PolicyRule)),
-        forwarding_families=families,
-    )
+    links = tuple(Link(name, tuple(own) or spare) for name, own in addresses.items())
+    routes = [unicast_route(Cidr(family, 0, 0), way_out) for family in families]
+    routes += [entry for entry in routing if isinstance(entry, Route)]
+    policy_rules = tuple(entry for entry in routing if isinstance(entry, PolicyRule))
+    return NetworkConfig(links, tuple(routes), policy_rules, forwarding_families=families)
 
 
 def _local_addresses(flow: Flow) -> Iterator[Address]:
+    """Yield those addresses of a flow that belong to the host, apart from loopback."""
+    numbers = []
     is_borrowed = flow.transparent or (flow.mark and flow.interface == "lo")
+    if flow.direction == "out" and not is_borrowed:
+        numbers.append(flow.source)
     is_for_host = flow.interface == "lo" or (flow.direction == "in" and not flow.forwarded)
-    for number, is_own in ((flow.source, flow.direction == "out" and not is_borrowed), (flow.destination, is_for_host)):
-        if is_own and not LOOPBACK[flow.family].contains(flow.family, number):
+    if is_for_host:
+        numbers.append(flow.destination)
+    for number in numbers:
+        if not LOOPBACK[flow.family].contains(flow.family, number):
             yield Address(flow.family, number, ADDRESS_BITS[flow.family])

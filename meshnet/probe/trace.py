@@ -23,7 +23,7 @@ from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.extensions.verdicts import Drop
 from meshnet.core.rules.match import Target
-from meshnet.core.rules.ruleset import RuleSet
+from meshnet.core.rules.ruleset import Chain, RuleSet
 from meshnet.core.rules.trace import Trace
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.craft import first_packet
@@ -109,17 +109,20 @@ class TraceResult:
             matched = predicted or real
             rows.append((*_format_cells(predicted), *_format_cells(real), matched.rule if matched else ""))
         rule_table = table(("predicted", "mark", "real", "mark", "rule"), rows) if rows else "no rule matched"
-        caveat = " up to the undecided rule" if self.result == "undecided" else ""
-        verdict = (
-            f"the real path matches the prediction{caveat}"
-            if self.agree
-            else "THE REAL PATH DIFFERS FROM THE PREDICTION"
-        )
-        listener_line = "\n" + paragraph(LISTENER_LINES[self.accepted].format(self.listener)) if self.listener else ""
-        if self.refused_port:
-            listener_line = f"\nNOTHING LISTENS on port {self.refused_port}: the connection fails (see meshnet doctor)"
         prediction = paragraph(f"predicted {self.result}: {self.prediction}")
-        return f"{self.flow}\n\n{rule_table}\n\n{prediction}\n{verdict}{listener_line}"
+        lines = [str(self.flow), "", rule_table, "", prediction, self._verdict()]
+        if self.refused_port:
+            lines.append(f"NOTHING LISTENS on port {self.refused_port}: the connection fails (see meshnet doctor)")
+        elif self.listener:
+            lines.append(paragraph(LISTENER_LINES[self.accepted].format(self.listener)))
+        return "\n".join(lines)
+
+    def _verdict(self) -> str:
+        if not self.agree:
+            return "THE REAL PATH DIFFERS FROM THE PREDICTION"
+        if self.result == "undecided":
+            return "the real path matches the prediction up to the undecided rule"
+        return "the real path matches the prediction"
 
     def _rows(self) -> Iterator[tuple[MatchedRule | None, MatchedRule | None]]:
         """Yield aligned (predicted, real) pairs. One side is None if a rule appears in only one of the paths."""
@@ -159,11 +162,13 @@ class LivePacket:
     def __str__(self) -> str:
         clock = time.strftime("%H:%M:%S", time.localtime(self.time)) + f".{int(self.time * 1000) % 1000:03}"
         heading = paragraph(f"{clock}  {self.source} > {self.destination}  {self.result}")
-        rows = [
-            (f"  {matched}", "?" if matched.mark is None else f"{matched.mark:#x}", matched.rule)
-            for matched in self.rules
-        ]
-        return heading + "\n" + table(("  rule", "mark", "text"), rows) if rows else heading
+        if not self.rules:
+            return heading
+        rows = []
+        for matched in self.rules:
+            location, mark = _format_cells(matched)
+            rows.append((f"  {location}", mark, matched.rule))
+        return heading + "\n" + table(("  rule", "mark", "text"), rows)
 
 
 def describe_outcome(rules: RuleSet, matched: tuple[MatchedRule, ...], events: Iterable[Event]) -> str:
@@ -172,8 +177,8 @@ def describe_outcome(rules: RuleSet, matched: tuple[MatchedRule, ...], events: I
         return f"rejected by {matched[-1]}"
     if any(event.verdict == "DROP" for event in events):
         return f"dropped by {matched[-1]}" if matched else "dropped by a chain's policy"
-    targets = [find_target(rules, rule) for rule in matched]
-    for rule, target in zip(reversed(matched), reversed(targets), strict=True):
+    for rule in reversed(matched):
+        target = find_target(rules, rule)
         if isinstance(target, Tproxy):
             return f"redirected to port {target.port}"
         if isinstance(target, Translate):
@@ -195,9 +200,18 @@ def redirect_port(rules: RuleSet, matched: tuple[MatchedRule, ...]) -> int | Non
 
 def find_target(rules: RuleSet, matched: MatchedRule) -> Target | None:
     """Look up the target of a matched rule. Return None if its chain is not in ``rules``."""
-    rule_table = rules.table(matched.table)
-    chain = rule_table.chain(matched.chain) if rule_table is not None else None
-    return chain.rules[matched.number - 1].target if chain is not None else None
+    chain = find_chain(rules, matched.table, matched.chain)
+    if chain is None:
+        return None
+    return chain.rules[matched.number - 1].target
+
+
+def find_chain(rules: RuleSet, table_name: str, chain_name: str) -> Chain | None:
+    """Return a chain, or None if it or its table is not in ``rules``."""
+    rule_table = rules.table(table_name)
+    if rule_table is None:
+        return None
+    return rule_table.chain(chain_name)
 
 
 def predicted_rules(trace: Trace) -> tuple[MatchedRule, ...]:
@@ -232,8 +246,7 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
     matched = []
     for index, event in enumerate(all_events):
         table_name = event_table(rules, event)
-        rule_table = rules.table(table_name)
-        chain = rule_table.chain(event.chain) if rule_table is not None else None
+        chain = find_chain(rules, table_name, event.chain)
         if chain is None or not 0 < event.number <= len(chain.rules):
             continue
         mark: int | None = event.mark
@@ -270,7 +283,8 @@ def send_and_trace(
     """
     nft_filter = first_packet_filter(flow)
     is_inbound = flow.direction == "in"
-    inbound_filter, outbound_filter = (nft_filter, None) if is_inbound else (None, nft_filter)
+    inbound_filter = nft_filter if is_inbound else None
+    outbound_filter = None if is_inbound else nft_filter
     with namespace.entered(), Tracer(flow.family, inbound_filter, outbound_filter, rule_numbers) as tracer:
         if is_inbound:
             if peer is None:
@@ -300,10 +314,11 @@ def send_and_trace(
 def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> Iterator[socket.socket]:
     """Send the first packet of an inbound flow as a raw frame from the peer namespace."""
     interface = _find_peer_interface(namespace, flow, peer)
-    macs = flow.mac or links.mac_address(peer, interface), links.mac_address(namespace, flow.interface)
+    source_mac = flow.mac or links.mac_address(peer, interface)
+    destination_mac = links.mac_address(namespace, flow.interface)
     with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
         raw_socket.bind((interface, ETH_P_ALL))
-        raw_socket.send(first_packet(flow, flow.source_port, macs))
+        raw_socket.send(first_packet(flow, flow.source_port, (source_mac, destination_mac)))
         yield raw_socket
 
 
@@ -321,7 +336,9 @@ def _read_answer(raw_socket: socket.socket, flow: Flow, peer: Namespace) -> bool
     is_from_peer = any(
         (address.family, address.number) == (flow.family, flow.source) for address in links.addresses(peer)
     )
-    return False if is_from_peer and not lost_frames else None
+    if lost_frames or not is_from_peer:
+        return None
+    return False
 
 
 def peer_mac(namespace: Namespace, flow: Flow, peer: Namespace) -> str:

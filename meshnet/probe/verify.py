@@ -77,7 +77,8 @@ def verify(
     with ProbeTestbed(pod, spec, families, peer) as testbed:
         probes = generate_probes(spec, testbed.layout)
         strays = stray_probes(probes, partial(predict, spec))
-        probes += clash_probes(spec, probes) if with_clashes else ()
+        if with_clashes:
+            probes += clash_probes(spec, probes)
         probes += tuple(filter(testbed.routes_stray, strays))
         app_ports = _application_ports(probes)
         with pod.entered():
@@ -201,12 +202,18 @@ class ProbeRun:
             no_reply_expected = all(
                 self._may_get_no_reply(index) or self._expects_drop(index) for index in self._pending()
             )
-            if idle_seconds > (SILENCE_TIMEOUT_SECONDS if no_reply_expected else REPLY_TIMEOUT_SECONDS):
+            timeout = SILENCE_TIMEOUT_SECONDS if no_reply_expected else REPLY_TIMEOUT_SECONDS
+            if idle_seconds > timeout:
                 return
             if idle_seconds > RESEND_AFTER_SECONDS and not has_retransmitted:
                 has_retransmitted = True
-                for raw_socket, frame in (self._frames[index] for index in self._pending() if index in self._frames):
-                    raw_socket.send(frame)
+                self._resend_frames()
+
+    def _resend_frames(self) -> None:
+        """Repeat the unanswered inbound probes. They are raw frames, which no kernel retransmits."""
+        for index, (raw_socket, frame) in self._frames.items():
+            if index not in self._outcomes:
+                raw_socket.send(frame)
 
     def _poll(self) -> None:
         """Wait briefly for readable sockets and call their handlers, starting with the peer's raw sockets.

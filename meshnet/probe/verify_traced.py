@@ -8,7 +8,6 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from itertools import zip_longest
 
 from meshnet.core.kernel.netfilter.tracing import Event, RuleNumbers, Tracer
 from meshnet.core.model.cidr import Family, format_address
@@ -61,17 +60,18 @@ def trace_probes(
 
 
 def _batches(by_id: dict[int, Probe]) -> Iterator[dict[int, Probe]]:
-    """Probes are told apart by source port. The trace doesn't show a ping's id, so each batch has at most one."""
-    with_ports = [entry for entry in by_id.items() if entry[1].flow.transport != "icmp"]
-    pings = ([entry] for entry in by_id.items() if entry[1].flow.transport == "icmp")
-    chunks = (with_ports[start : start + BATCH_SIZE] for start in range(0, len(with_ports), BATCH_SIZE))
-    return (dict((*(chunk or ()), *(ping or ()))) for chunk, ping in zip_longest(chunks, pings))
+    """Split probes into batches. Each has at most one ping, because the trace shows ports, but not a ping's id."""
+    pings = [probe_id for probe_id, probe in by_id.items() if probe.flow.transport == "icmp"]
+    with_ports = [probe_id for probe_id in by_id if probe_id not in pings]
+    while with_ports or pings:
+        probe_ids = with_ports[:BATCH_SIZE] + pings[:1]
+        del with_ports[:BATCH_SIZE]
+        del pings[:1]
+        yield {probe_id: by_id[probe_id] for probe_id in probe_ids}
 
 
 def _trace_batch(testbed: ProbeTestbed, tracer: Tracer, batch: dict[int, Probe], judge: Judge) -> list[ProbeResult]:
-    """Send probes, each with its id as the source port or ICMP id, and read their events."""
-    ids = {_sender(probe.flow, probe_id): probe_id for probe_id, probe in batch.items()}
-    events: dict[int, list[Event]] = {probe_id: [] for probe_id in batch}
+    """Send probes, each with its id as the source port or ICMP id, and return their results."""
     errors = {}
     with ExitStack() as clients:
         for probe_id, probe in batch.items():
@@ -83,18 +83,29 @@ def _trace_batch(testbed: ProbeTestbed, tracer: Tracer, batch: dict[int, Probe],
             errors[probe_id] = client.error
             if probe.flow.transport == "tcp":  # it would send its SYN again
                 client.close()
-        idle_polls = 0
-        while idle_polls * POLL_SECONDS * len(tracer.sources()) < IDLE_TIMEOUT_SECONDS:
-            idle_polls += 1
-            for event in tracer.events(POLL_SECONDS):
-                source, _ = tracer.packets.get(event.packet, ("", ""))
-                source = source if source in ids else tracer.translated.get(source, "")
-                if source in ids:
-                    events[ids[source]].append(event)
-                    idle_polls = 0
-            if all(judge.has_ended(probe, events[probe_id]) for probe_id, probe in batch.items()):
-                break
+        events = _read_events(tracer, batch, judge)
     return [judge.result(probe, events[probe_id], errors.get(probe_id, "")) for probe_id, probe in batch.items()]
+
+
+def _read_events(tracer: Tracer, batch: dict[int, Probe], judge: Judge) -> dict[int, list[Event]]:
+    """Return each probe's events, once all probes have ended or the trace has gone quiet."""
+    id_by_sender = {_sender(probe.flow, probe_id): probe_id for probe_id, probe in batch.items()}
+    events: dict[int, list[Event]] = {probe_id: [] for probe_id in batch}
+    # Polls are counted instead of time, so that a stall on a busy machine doesn't end the wait.
+    seconds_per_poll = POLL_SECONDS * len(tracer.sources())
+    idle_polls = 0
+    while idle_polls * seconds_per_poll < IDLE_TIMEOUT_SECONDS:
+        idle_polls += 1
+        for event in tracer.events(POLL_SECONDS):
+            sender, _ = tracer.packets.get(event.packet, ("", ""))
+            if sender not in id_by_sender:  # NAT may have changed the source
+                sender = tracer.translated.get(sender, "")
+            if sender in id_by_sender:
+                events[id_by_sender[sender]].append(event)
+                idle_polls = 0
+        if all(judge.has_ended(probe, events[probe_id]) for probe_id, probe in batch.items()):
+            break
+    return events
 
 
 def _sender(flow: Flow, source_port: int) -> str:

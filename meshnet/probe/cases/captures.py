@@ -11,12 +11,12 @@ from itertools import islice, product
 from typing import Any
 
 from meshnet.core.compiler.meaning import predict_intent
-from meshnet.core.model.captures import Capture, CaptureList, Direction
+from meshnet.core.model.captures import Capture, CaptureList, Direction, Selector
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family, format_address
 from meshnet.core.model.flow import Flow, FlowTransport
 from meshnet.core.model.intent import Intent
 from meshnet.core.model.value import replace
-from meshnet.probe.cases.conditions import OTHER_MAC, Condition, Key, find_conditions
+from meshnet.probe.cases.conditions import OTHER_MAC, Key, find_conditions
 from meshnet.probe.cases.flows import ECHO_REQUEST_TYPE, MAIN_LINK, Probe
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import FIRST_APP_ID, PREFERRED_PORTS
@@ -44,24 +44,33 @@ def capture_probes(intent: Intent, name: str, layout: NetworkLayout) -> tuple[tu
     is_reached: dict[str, bool] = {}
     for family in layout.families:
         generator = _Generator(intent, layout, family)
-        for spec in (spec for spec in intent.captures if spec.name == name and family in spec.families):
+        for spec in intent.captures:
+            if spec.name != name or family not in spec.families:
+                continue
             for capture in (*spec.proxy, *spec.captures):
-                new_probes = list(generator.probes(spec, capture))
-                is_reached[capture.origin] = bool(new_probes) or is_reached.get(capture.origin, False)
-                for probe in new_probes:
-                    if (
-                        probe.name.endswith(MATCH) and capture.action != "direct"
-                    ):  # it may have been another rule's near miss
-                        probes.pop(probe.flow, None)
+                is_reached.setdefault(capture.origin, False)
+                for probe, is_witness in generator.probes(spec, capture):
+                    is_reached[capture.origin] = True
+                    if is_witness and capture.action != "direct":
+                        probes.pop(probe.flow, None)  # it may have been another rule's near miss
                     probes.setdefault(probe.flow, probe)
-    return tuple(probes.values()), tuple(origin for origin, reached in is_reached.items() if not reached)
+    unreached = tuple(origin for origin in is_reached if not is_reached[origin])
+    return tuple(probes.values()), unreached
+
+
+def _selectors(intent: Intent, name: str) -> Iterator[Selector]:
+    for spec in intent.captures:
+        if spec.name == name:
+            yield from (capture.selector for capture in spec.captures)
 
 
 def selected_interfaces(intent: Intent, name: str, direction: Direction) -> tuple[str, ...]:
     """Return the interfaces by which the spec called ``name`` selects arriving or local traffic."""
-    captures = (capture for spec in intent.captures if spec.name == name for capture in spec.captures)
-    selectors = (capture.selector for capture in captures if capture.selector.direction == direction)
-    return tuple(dict.fromkeys(pattern for selector in selectors for pattern in selector.interfaces or ()))
+    patterns: list[str] = []
+    for selector in _selectors(intent, name):
+        if selector.direction == direction and selector.interfaces:
+            patterns += selector.interfaces
+    return tuple(dict.fromkeys(patterns))
 
 
 def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
@@ -71,11 +80,11 @@ def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
 
 def exit_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
     """Return the ``to.interfaces`` of the spec called ``name``, for local and for forwarded traffic."""
-    selectors = (capture.selector for spec in intent.captures if spec.name == name for capture in spec.captures)
-    return (
-        *selected_interfaces(intent, name, "out"),
-        *(interface for selector in selectors for interface in selector.exits or ()),
-    )
+    patterns = list(selected_interfaces(intent, name, "out"))
+    for selector in _selectors(intent, name):
+        if selector.exits:
+            patterns += selector.exits
+    return tuple(patterns)
 
 
 def _without(intent: Intent, capture: Capture) -> Intent:
@@ -121,7 +130,10 @@ class _Generator:
     def _rank(self, key: Key, ordinary: list[Any]) -> list[Any]:
         """Return every value of interest for a key, first those that the fewest rules single out."""
         conditions = [conditions[key] for conditions in self._conditions.values() if key in conditions]
-        values = [*ordinary, *(value for condition in conditions for value in (*condition.hits, *condition.misses))]
+        values = list(ordinary)
+        for condition in conditions:
+            values += condition.hits
+            values += condition.misses
 
         def rank(value: Any) -> tuple[bool, int]:
             is_own = key == "destination" and self._layout.is_own(self._family, value)
@@ -129,41 +141,47 @@ class _Generator:
 
         return sorted(dict.fromkeys(values), key=rank)
 
-    def probes(self, spec: CaptureList, capture: Capture) -> Iterator[Probe]:
+    def probes(self, spec: CaptureList, capture: Capture) -> Iterator[tuple[Probe, bool]]:
+        """Yield each probe for a capture, and whether it is a witness: a flow that the others are variants of."""
         transports = capture.selector.transports or ALL_TRANSPORTS
         is_first = True
         for transport in transports:
             witnesses = self._find_witnesses(spec, capture, transport)
             for label, values in witnesses.items():
-                yield self._probe(capture, transport, values, label)
-                yield from self._to_own_address(capture, transport, values, label)
+                yield self._probe(capture, transport, values, label), True
+                if probe := self._to_own_address(capture, transport, values, label):
+                    yield probe, False
             if not witnesses or transport == "icmp":
                 continue
             base = next(iter(witnesses.values()))
-            yield from self._variants(capture, transport, base, with_hits=is_first)
-            if is_first:
-                for other in ALL_TRANSPORTS:
-                    if other not in transports:
-                        yield self._probe(capture, other, base, "near miss")
+            for probe in self._variants(capture, transport, base, is_complete=is_first):
+                yield probe, False
             is_first = False
 
-    def _to_own_address(self, capture: Capture, transport: FlowTransport, base: Values, label: str) -> Iterator[Probe]:
-        """Packets for the host itself take other rules than forwarded ones."""
+    def _to_own_address(self, capture: Capture, transport: FlowTransport, base: Values, label: str) -> Probe | None:
+        """Return a variant for the host itself, because such packets pass other rules than forwarded ones."""
         condition = self._conditions[id(capture)].get("destination")
+        if condition is None:
+            return None
         own = sorted(address for family, address in self._layout.own_addresses if family == self._family)
-        accepted = filter(condition.accepts, (self._layout.main.pod[self._family], *own)) if condition else ()
-        for address in islice(accepted, 1):
-            description = self._describe("destination", address)
-            yield self._probe(capture, transport, base | {"destination": address}, f"{label}, {description}")
+        for address in (self._layout.main.pod[self._family], *own):
+            if condition.accepts(address):
+                description = self._describe("destination", address)
+                return self._probe(capture, transport, base | {"destination": address}, f"{label}, {description}")
+        return None
 
-    def _variants(self, capture: Capture, transport: FlowTransport, base: Values, with_hits: bool) -> Iterator[Probe]:
+    def _variants(self, capture: Capture, transport: FlowTransport, base: Values, is_complete: bool) -> Iterator[Probe]:
+        """Yield probes that differ from ``base`` in one key. Only one transport needs the complete set."""
         for key, condition in self._conditions[id(capture)].items():
-            for label, values in (
-                (MATCH, condition.hits if with_hits else condition.hits[-1:]),
-                ("near miss", condition.misses),
-            ):
+            hits = condition.hits if is_complete else condition.hits[-1:]
+            for label, values in ((MATCH, hits), ("near miss", condition.misses)):
                 for value in values:
                     yield self._probe(capture, transport, base | {key: value}, f"{label}, {self._describe(key, value)}")
+        if not is_complete or not capture.selector.transports:
+            return
+        for other in ALL_TRANSPORTS:
+            if other not in capture.selector.transports:
+                yield self._probe(capture, other, base, "near miss")
 
     def _find_witnesses(self, spec: CaptureList, capture: Capture, transport: FlowTransport) -> dict[str, Values]:
         """Return values that the capture decides, by label. An exemption has some for each rule that it overrides."""
@@ -182,13 +200,18 @@ class _Generator:
         witnesses: dict[str, Values] = {}
         outcomes: set[tuple[str, int]] = set()
         for rival in self._rivals(spec, capture, transport):
-            is_wanted = (rival.action, rival.port) not in outcomes and len(outcomes) < MAX_RIVALS
-            if is_wanted and (values := next(filter(is_decisive, self._matching(capture, rival)), None)):
+            if len(outcomes) == MAX_RIVALS:
+                break
+            if (rival.action, rival.port) in outcomes:
+                continue
+            decisive = filter(is_decisive, self._matching(capture, rival))
+            if values := next(decisive, None):
                 witnesses[f"overrides {rival.origin}"] = values
                 outcomes.add((rival.action, rival.port))
         return witnesses or _first(self._matching(capture))
 
     def _rivals(self, spec: CaptureList, exemption: Capture, transport: FlowTransport) -> Iterator[Capture]:
+        """Yield the captures that an exemption may override. A proxy is exempt from those of every spec."""
         is_for_proxy = any(exemption is capture for capture in spec.proxy)
         candidates = self._captures if is_for_proxy else spec.captures
         for capture in candidates:
@@ -202,16 +225,21 @@ class _Generator:
         keys = KEYS[captures[0].selector.direction]
         choices = []
         for key in keys:
-            conditions: list[Condition] = [
-                self._conditions[id(capture)][key] for capture in captures if key in self._conditions[id(capture)]
-            ]
-            accepted = (
-                value for value in self._candidates[key] if all(condition.accepts(value) for condition in conditions)
-            )
-            choices.append(list(enumerate(islice(accepted, VALUES_PER_KEY))))
+            values = islice(self._accepted_values(key, captures), VALUES_PER_KEY)
+            choices.append(list(enumerate(values)))
         nearest_first = sorted(product(*choices), key=lambda combination: sum(rank for rank, _ in combination))
         for combination in nearest_first[:MAX_ATTEMPTS]:
             yield {key: value for key, (_, value) in zip(keys, combination, strict=True)}
+
+    def _accepted_values(self, key: Key, captures: tuple[Capture, ...]) -> Iterator[Any]:
+        """Yield the candidates for a key that all these captures accept, in order of preference."""
+        conditions = []
+        for capture in captures:
+            if condition := self._conditions[id(capture)].get(key):
+                conditions.append(condition)
+        for value in self._candidates[key]:
+            if all(condition.accepts(value) for condition in conditions):
+                yield value
 
     def _flow(self, capture: Capture, transport: FlowTransport, values: Values) -> Flow:
         family = self._family

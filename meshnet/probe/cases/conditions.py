@@ -10,6 +10,7 @@ from typing import Any, Literal
 from meshnet.core.model.captures import Destinations, Selector
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family
 from meshnet.core.model.names import matches_interface
+from meshnet.core.model.ports import MAX_PORT
 from meshnet.core.model.ranges import Ranges
 from meshnet.core.model.spec import MAX_ID
 from meshnet.probe.cases.layout import NetworkLayout
@@ -27,6 +28,8 @@ OTHER_MAC = "02:6d:6e:00:00:01"
 
 @dataclass(frozen=True, slots=True)
 class Condition:
+    """A selector's test of one key, with values that pass it (``hits``) and values that just fail (``misses``)."""
+
     accepts: Callable[[Any], bool]
     hits: Sequence[Any]
     misses: Sequence[Any]
@@ -44,9 +47,9 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
     if selector.macs is not None:
         conditions["mac"] = _one_of(selector.macs, [*map(_next_mac, selector.macs[:1]), OTHER_MAC])
     if selector.users is not None:
-        conditions["uid"] = _within(selector.users, range(MAX_ID + 1).__contains__)
+        conditions["uid"] = _within(selector.users, _is_id)
     if selector.groups is not None:
-        conditions["gid"] = _within(selector.groups, range(MAX_ID + 1).__contains__)
+        conditions["gid"] = _within(selector.groups, _is_id)
     if selector.cgroups is not None:
         conditions["cgroup"] = _below(selector.cgroups, layout.own_cgroup)
     if selector.marks is not None:
@@ -54,12 +57,23 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
     if selector.destinations is not None:
         conditions["destination"] = _destinations(selector.destinations, selector.direction, layout, family)
     if selector.ports is not None:
-        conditions["port"] = _within(selector.ports, range(1, 65536).__contains__)
+        conditions["port"] = _within(selector.ports, _is_port)
     return conditions
 
 
 def _one_of(values: Sequence[Any], others: Iterable[Any]) -> Condition:
-    return Condition(set(values).__contains__, sample(values), [value for value in others if value not in values][:1])
+    """Return a condition that accepts ``values``. Its miss is the first of ``others`` that it refuses."""
+    accepted = set(values)
+    misses = [value for value in others if value not in accepted]
+    return Condition(lambda value: value in accepted, sample(values), misses[:1])
+
+
+def _is_id(number: int) -> bool:
+    return 0 <= number <= MAX_ID
+
+
+def _is_port(number: int) -> bool:
+    return 1 <= number <= MAX_PORT
 
 
 def _on_links(patterns: Sequence[str], layout: NetworkLayout) -> Condition:
@@ -68,14 +82,19 @@ def _on_links(patterns: Sequence[str], layout: NetworkLayout) -> Condition:
 
 
 def _next_mac(mac: str) -> str:
-    return f"{mac[:-2]}{int(mac[-2:], 16) ^ 1:02x}"
+    """Return a MAC address that differs only in its last bit."""
+    last_byte = int(mac[-2:], 16)
+    return f"{mac[:-2]}{last_byte ^ 1:02x}"
 
 
 def _below(paths: Sequence[str], own_cgroup: str) -> Condition:
+    """Return a condition that accepts these cgroups and their descendants."""
+
     def accepts(cgroup: str) -> bool:
         return any(f"{cgroup}/".startswith(f"{path}/") for path in paths)
 
-    return Condition(accepts, sample(paths), [cgroup for cgroup in (own_cgroup, "") if not accepts(cgroup)][:1])
+    misses = [cgroup for cgroup in (own_cgroup, "") if not accepts(cgroup)]
+    return Condition(accepts, sample(paths), misses[:1])
 
 
 def _within(ranges: Ranges, is_usable: Callable[[int], bool]) -> Condition:
@@ -85,21 +104,28 @@ def _within(ranges: Ranges, is_usable: Callable[[int], bool]) -> Condition:
         index = bisect_right(ranges, number, key=lambda span: span[0])
         return index > 0 and number <= ranges[index - 1][1]
 
-    def nearest(start: int, step: int, is_inside: bool) -> list[int]:
-        numbers = range(start, start + step * EDGE_WIDTH, step)
-        return [number for number in numbers if accepts(number) == is_inside and is_usable(number)][:1]
+    def nearest(start: int, *, step: int, is_inside: bool) -> list[int]:
+        for number in range(start, start + step * EDGE_WIDTH, step):
+            if accepts(number) == is_inside and is_usable(number):
+                return [number]
+        return []
 
     hits = []
     misses = []
     for first, last in sample(ranges, SAMPLED_RANGES):
-        ends = nearest(first, 1, True) + nearest(last, -1, True)
-        hits += ends or nearest((first + last) // 2, 1, True)
-        misses += nearest(last + 1, 1, False) + nearest(first - 1, -1, False)
+        ends = nearest(first, step=1, is_inside=True)
+        ends += nearest(last, step=-1, is_inside=True)
+        middle = (first + last) // 2
+        hits += ends or nearest(middle, step=1, is_inside=True)
+        misses += nearest(last + 1, step=1, is_inside=False)
+        misses += nearest(first - 1, step=-1, is_inside=False)
     return Condition(accepts, list(dict.fromkeys(hits)), sample(list(dict.fromkeys(misses)), MAX_MISSES))
 
 
 def _destinations(destinations: Destinations, direction: str, layout: NetworkLayout, family: Family) -> Condition:
-    own = [layout.main.pod[family], *([LOCALHOST[family].network] if direction == "out" else [])]
+    own = [layout.main.pod[family]]
+    if direction == "out":
+        own.append(LOCALHOST[family].network)
     remote = layout.main.remote_address[family]
 
     def is_usable(address: int) -> bool:

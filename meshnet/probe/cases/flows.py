@@ -300,7 +300,8 @@ class FlowGenerator:
         """Yield UDP versions of the outbound TCP flows, and one ping."""
         main_link_flows = [(name, flow, MAIN_LINK) for name, flow in (*self.outbound(), *self.loopback())]
         for name, flow, link_index in (*self.other_interfaces(), *main_link_flows):
-            if not name.startswith("inbound: "):
+            is_on_excluded_interface = matches_interface(self.spec.interfaces.exclude, flow.interface)
+            if flow.direction == "out" or not is_on_excluded_interface:  # all other arrivals are a guest's
                 yield f"{name}, over UDP", replace(flow, transport="udp"), link_index
         to_outside = self._app_flow(self.layout.main.remote_address[self.family], self.unlisted_port)
         for name, identity in sidecar_identities(self.spec):

@@ -78,8 +78,12 @@ class GroupCases:
         self._rules = [rule for spec in group.specs for rule in spec.rules]
 
     def dry_runs(self) -> list[DryRun]:
-        runs = (*self._by_address(), *(self._by_name() if self._group.uses_names else ()))
-        return list({run.title: run for run in runs}.values())
+        """Return the group's dry runs, without duplicates."""
+        runs = list(self._by_address())
+        if self._group.uses_names:
+            runs += self._by_name()
+        by_title = {run.title: run for run in runs}
+        return list(by_title.values())
 
     def _by_address(self) -> Iterator[DryRun]:
         for flow in self._flows:
@@ -97,27 +101,35 @@ class GroupCases:
         for rule in self._rules:
             for name in (*_sample_names(rule.domains), UNLISTED_NAME):
                 yield self._lookup(name)
-                for run in (run for flow in self._uses(rule) for run in self._connection(flow, name)):
-                    name_by_route.setdefault(run.route, (name, run.flow))
-                    yield run
+                for flow in self._uses(rule):
+                    for run in self._connection(flow, name):
+                        name_by_route.setdefault(run.route, (name, run.flow))
+                        yield run
         name_by_route.pop(REJECTED, None)
         for name, flow in name_by_route.values():
             yield from self._with_listed_addresses(name, flow)
 
     def _uses(self, rule: NameRule) -> Iterator[Flow]:
         """Yield a flow for a port of the rule and for the next one outside it, over both transports."""
-        ports = (rule.ports[0][0], rule.ports[0][1] % MAX_PORT + 1) if rule.ports else (USUAL_PORT,)
-        return (replace(self._base, transport=transport, port=port) for port in ports for transport in TRANSPORTS)
+        ports = [USUAL_PORT]
+        if rule.ports:
+            first, last = rule.ports[0]
+            ports = [first, last % MAX_PORT + 1]  # 65535 is followed by 1
+        for port in ports:
+            for transport in TRANSPORTS:
+                yield replace(self._base, transport=transport, port=port)
 
     def _with_listed_addresses(self, name: str, flow: Flow) -> Iterator[DryRun]:
         """Give an allowed name the addresses that rules list, as its owner could."""
         for rule in self._rules:
             port = rule.ports[0][0] if rule.ports else flow.port
             for first, last in sample(rule.destinations.listed.ranges(self._family), SAMPLED_RANGES):
-                if self._is_real(address := (first + last) // 2):
+                address = (first + last) // 2
+                if self._is_real(address):
                     yield from self._connection(replace(flow, destination=address, port=port), name)
 
     def _is_real(self, address: int) -> bool:
+        """Return whether an address is neither synthetic nor an IPv4 address in IPv6 form."""
         is_mapped = address >> 32 == 0xFFFF
         return not is_mapped and not any(cidr.contains(self._family, address) for cidr in self._synthetic)
 
@@ -141,7 +153,8 @@ class GroupCases:
         if name and (is_direct or decision.verdict is Verdict.LOOK_UP):
             decision = decide(group, name, address, *use)
         title = f"{flow.transport.upper()} to {join_host_port(name or question.address, flow.port)}"
-        title += f" at {question.address}" if name and flow.destination != self._base.destination else ""
+        if name and flow.destination != self._base.destination:
+            title += f" at {question.address}"
         if decision.verdict is Verdict.REJECT:
             yield DryRun(title, flow, question, decision.rule, REJECTED)
         elif decision.verdict is Verdict.KERNEL:  # a temporary address of the probes, which this host no longer has
@@ -156,18 +169,26 @@ class GroupCases:
             yield DryRun(title, flow, question, decision.rule, f"via {url}", limits, via, decision.direct_through)
 
     def _first_upstream(self, rule: NameRule | None, transport: Transport) -> str:
-        names = rule.upstreams if rule else ()
-        return next((name for name in names if transport == "tcp" or self._upstreams[name].carries_udp), "")
+        """Return the first of a rule's upstreams that can carry a transport, or ""."""
+        if rule is None:
+            return ""
+        for name in rule.upstreams:
+            if transport == "tcp" or self._upstreams[name].carries_udp:
+                return name
+        return ""
 
     def _limits(self, name: str, host: str, transport: Transport, port: int, *, is_indirect: bool) -> list[Rules]:
         confined = confinement(self._group, name, is_indirect=is_indirect)
         address = self._locate(host)
-        return confined.limits(address, transport, port) if confined and address.place != "own" else []
+        if not confined or address.place == "own":
+            return []
+        return confined.limits(address, transport, port)
 
 
 def _question(group: SenderGroup, flow: Flow) -> Question:
     assert flow.transport != "icmp"
-    client, address = (format_address(flow.family, address) for address in (flow.source, flow.destination))
+    client = format_address(flow.family, flow.source)
+    address = format_address(flow.family, flow.destination)
     arrival = "" if group.is_local else flow.interface
     return Question(group.port, client, flow.uid or 0, arrival, address, flow.port, flow.transport)
 

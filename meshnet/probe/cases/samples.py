@@ -34,15 +34,21 @@ def return_path_senders(intent: Intent) -> dict[str, dict[str, Any]]:
     senders: dict[str, dict[str, Any]] = {f"proxy {label}": ids for label, ids in sidecar_identities(intent.sidecar)}
     if intent.return_path is None or not intent.return_path.for_anyone:
         return senders
-    for capture in (capture for spec in intent.captures for capture in spec.proxy):
-        selector = capture.selector
-        if selector.users:
-            senders[f"proxy uid {selector.users[0][0]}"] = {"uid": selector.users[0][0]}
-        if selector.groups:
-            senders[f"proxy gid {selector.groups[0][0]}"] = {"gid": selector.groups[0][0]}
-        if selector.marks and not selector.transports:
-            senders[f"proxy mark {selector.marks[0].number:#x}"] = {"mark": selector.marks[0].number}
-    return senders | {"another proxy" if senders else "proxy": {}}
+    for spec in intent.captures:
+        for capture in spec.proxy:
+            selector = capture.selector
+            if selector.users:
+                uid, _ = selector.users[0]
+                senders[f"proxy uid {uid}"] = {"uid": uid}
+            if selector.groups:
+                gid, _ = selector.groups[0]
+                senders[f"proxy gid {gid}"] = {"gid": gid}
+            if selector.marks and not selector.transports:
+                mark = selector.marks[0].number
+                senders[f"proxy mark {mark:#x}"] = {"mark": mark}
+    anyone = "another proxy" if senders else "proxy"
+    senders[anyone] = {}
+    return senders
 
 
 def candidate_addresses(cidr: Cidr) -> Iterable[int]:
@@ -61,9 +67,10 @@ def find_unused_id(spec: Spec, reserved_ids: set[int]) -> int:
     excluded_ranges = [ids for entry in spec.outbound.exclude_users for ids in entry.uids]
     excluded_ranges += [ids for ids in spec.outbound.users if not isinstance(ids, str)]
     candidates = [number for number in range(FIRST_APP_ID, FIRST_APP_ID + 1000) if number not in reserved_ids]
-    return next(
-        (number for number in candidates if not any(ids.covers(number) for ids in excluded_ranges)), candidates[0]
-    )
+    for number in candidates:
+        if not any(ids.covers(number) for ids in excluded_ranges):
+            return number
+    return candidates[0]
 
 
 def find_unlisted_port(spec: Spec) -> int:

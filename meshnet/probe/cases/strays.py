@@ -34,15 +34,15 @@ def stray_probes(
         is_stopped = predicted.disposition == "dropped" and predicted.reason == probe.predicted.reason
         if is_direct or (is_stopped and probe.predicted.disposition != "dropped"):
             examples.setdefault((flow.family, flow.direction, probe.predicted.disposition), (probe, flow, predicted))
-    sealed = {
-        (flow.family, flow.direction) for _, flow, predicted in examples.values() if predicted.disposition == "dropped"
-    }
-    return _invalid_arrivals(probes, predict) + tuple(
-        stray
-        for probe, flow, predicted in examples.values()
-        if (flow.family, flow.direction) in sealed
-        for stray in _segments(probe, flow, predicted, host_name)
-    )
+    sealed = set()
+    for _, flow, predicted in examples.values():
+        if predicted.disposition == "dropped":
+            sealed.add((flow.family, flow.direction))
+    strays = list(_invalid_arrivals(probes, predict))
+    for probe, flow, predicted in examples.values():
+        if (flow.family, flow.direction) in sealed:
+            strays += _segments(probe, flow, predicted, host_name)
+    return tuple(strays)
 
 
 def _invalid_arrivals(probes: Iterable[Probe], predict: Callable[[Flow], Prediction]) -> tuple[Probe, ...]:
@@ -59,13 +59,19 @@ def _invalid_arrivals(probes: Iterable[Probe], predict: Callable[[Flow], Predict
 
 def skipped_strays(testbed: ProbeTestbed, strays: Iterable[Probe]) -> list[SkippedInterface]:
     """Return an entry for the stray segments that can't be sent, if there are any."""
+    if all(testbed.routes_stray(stray) for stray in strays):
+        return []
     reason = "stray segments of local senders need the temporary interface; omit --peer"
-    return [] if all(map(testbed.routes_stray, strays)) else [SkippedInterface("", reason, "the seal")]
+    return [SkippedInterface("", reason, "the seal")]
 
 
 def _is_for_another_host(probe: Probe) -> bool:
     flow = probe.flow
-    return flow.transport == "tcp" and (flow.forwarded if flow.direction == "in" else flow.interface != "lo")
+    if flow.transport != "tcp":
+        return False
+    if flow.direction == "in":
+        return flow.forwarded
+    return flow.interface != "lo"
 
 
 def _segments(probe: Probe, flow: Flow, predicted: Prediction, host_name: str) -> Iterator[Probe]:

@@ -80,17 +80,22 @@ class Subject:
             probes += tuple(case for case in self._to_other_proxies(layout) if case.flow not in flows)
             return tuple(filterfalse(self._is_admitted, probes)), unreached
         probes = generate_probes(self.interception, layout)
-        return (tuple(self._beside_hosts(probe, layout) for probe in probes) if self.has_hosts else probes), ()
+        if self.has_hosts:
+            probes = tuple(self._beside_hosts(probe, layout) for probe in probes)
+        return probes, ()
 
     def _to_other_proxies(self, layout: NetworkLayout) -> Iterable[Probe]:
         """Return a probe for each way into another spec's proxy, which judges by this spec's rules too."""
         probes: dict[object, Probe] = {}
-        for server in (name for name in self.servers if name != self.name):
-            for probe in capture_probes(self.intent, server, layout)[0]:
-                if probe.predicted.spec == server and (server, probe.predicted.port) in self.proxy_ports:
-                    probes.setdefault(
-                        (probe.predicted, probe.flow.family), with_fields(probe, name=f"{server}, {probe.name}")
-                    )
+        for server in self.servers:
+            if server == self.name:
+                continue
+            server_probes, _ = capture_probes(self.intent, server, layout)
+            for probe in server_probes:
+                predicted = probe.predicted
+                if predicted.spec == server and (server, predicted.port) in self.proxy_ports:
+                    renamed = with_fields(probe, name=f"{server}, {probe.name}")
+                    probes.setdefault((predicted, probe.flow.family), renamed)
         return probes.values()
 
     def strays(self, probes: Iterable[Probe]) -> tuple[Probe, ...]:

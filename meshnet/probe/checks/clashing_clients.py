@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from meshnet.core.compiler.meaning import predict_intent
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.tproxy_settings import receives_tproxy
-from meshnet.core.model.cidr import Family, format_address
+from meshnet.core.model.cidr import Family
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.intent import Intent
 from meshnet.core.model.value import replace
@@ -46,7 +46,9 @@ def check_backend_clash(pod: Namespace, intent: Intent, families: tuple[Family, 
             return None
         port = control_port ^ 1
         with contextlib.closing(ProbeClient(borrowed, port)) as proxy:
-            return pair.clash(BACKEND_PROBE, path.origin, port) if not proxy.error and pair.accepts() else None
+            if proxy.error or not pair.accepts():
+                return None
+            return pair.clash(BACKEND_PROBE, path.origin, port)
 
     return _probe_families(pod, intent, tuple(family for family in families if family in path.families), probe)
 
@@ -73,7 +75,12 @@ def _probe_families(
     pod: Namespace, intent: Intent, families: tuple[Family, ...], probe: Callable[[_Pair], ProbeResult | None]
 ) -> list[ProbeResult]:
     with ProbeTestbed(pod, intent.sidecar, families, peer=None) as testbed, pod.entered(), ExitStack() as sockets:
-        return list(filter(None, (probe(_Pair(testbed, family, sockets)) for family in families)))
+        results = []
+        for family in families:
+            pair = _Pair(testbed, family, sockets)
+            if result := probe(pair):
+                results.append(result)
+        return results
 
 
 class _Pair:
@@ -84,7 +91,8 @@ class _Pair:
         self._peer = testbed.peer
         self._family = family
         self._sockets = sockets
-        self.client, self.server = (format_address(family, addresses[family]) for addresses in (link.peer, link.pod))
+        self.client = link.format_address(family, "peer")
+        self.server = link.format_address(family, "pod")
         self._listener = self._bind(testbed.pod, self.server, 0)
         self._listener.listen()
         port = self._listener.getsockname()[1]

@@ -50,16 +50,18 @@ def _links_rejecting_clients(pod: Namespace, routing: Routing) -> list[str]:
 def _failure(intent: Intent, interface: str, family: Family, outcome: str) -> ProbeResult:
     address = first_outside_address(family)
     flow = Flow("in", family, "tcp", address, address + 1, 80, printable(interface))
-    expected: tuple[Disposition, str] = ("direct", "routing.returnPath")
-    if receives_tproxy(intent, interface, family):
-        arriving = (
-            capture
-            for capture in acting_captures(intent)
-            if (capture.action, capture.selector.direction) == ("tproxy", "in")
-        )
-        origins = (
-            capture.origin for capture in arriving if matches_interface(capture.selector.interfaces or "+", interface)
-        )
-        origin = next(origins, "")
-        expected = ("outbound-proxy", origin) if origin else ("inbound-proxy", "inbound.mode")
-    return ProbeResult(f"settings of {flow.interface}", flow, *expected, outcome)
+    disposition, spec_field = _expectation(intent, interface, family)
+    return ProbeResult(f"settings of {flow.interface}", flow, disposition, spec_field, outcome)
+
+
+def _expectation(intent: Intent, interface: str, family: Family) -> tuple[Disposition, str]:
+    """Return what should happen to the marked packets of an interface, and the field that asks for it."""
+    if not receives_tproxy(intent, interface, family):
+        return "direct", "routing.returnPath"
+    for capture in acting_captures(intent):
+        selector = capture.selector
+        if capture.action != "tproxy" or selector.direction != "in":
+            continue
+        if not selector.interfaces or matches_interface(selector.interfaces, interface):
+            return "outbound-proxy", capture.origin
+    return "inbound-proxy", "inbound.mode"

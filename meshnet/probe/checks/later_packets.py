@@ -26,6 +26,12 @@ from meshnet.probe.traffic.network import ProbeTestbed
 from meshnet.probe.verify import probe_result
 
 LEFT_ALONE = Prediction("direct", "enrol")
+MID_STREAM_RULES = {
+    ("in", "tproxy"): ["mangle.in.tproxy.mid-stream"],
+    ("in", "redirect"): ["nat.in.guard.mid-stream"],
+    ("out", "redirect"): ["nat.out.guard.mid-stream"],
+}
+"""The rules that exempt an older connection, by direction and mode."""
 
 
 class LaterPackets:
@@ -72,11 +78,8 @@ class LaterPackets:
         is_sealed = spec.outbound.otherwise == "reject"
         if spec.enrol != "new-connections" or is_sealed:
             return
-        needs = {
-            ("in", "tproxy"): ["mangle.in.tproxy.mid-stream"],
-            ("in", "redirect"): ["nat.in.guard.mid-stream"],
-            ("out", "redirect"): ["nat.out.guard.mid-stream"],
-        }.get((direction, spec.inbound.mode if direction == "in" else spec.outbound.mode), [])
+        mode = spec.inbound.mode if direction == "in" else spec.outbound.mode
+        needs = MID_STREAM_RULES.get((direction, mode), [])
         older = Probe(f"{direction}bound: a connection that is older than the rules", probe.flow, LEFT_ALONE)
         self._record(older, partial(self._continue_connection, older), needs)
 
@@ -108,7 +111,8 @@ class LaterPackets:
         def play(steps: Callable[[PortUser], None], case: Probe, sockets: ExitStack) -> None:
             with self._testbed.pod.entered():
                 listeners = sockets.enter_context(Listeners(configs))
-            steps(PortUser(self._testbed, listeners, case, self._testbed.prepare(case, self._low_ports), sockets))
+            port = self._testbed.prepare(case, self._low_ports)
+            steps(PortUser(self._testbed, listeners, case, port, sockets))
 
         can_clash = preserves_source(spec) and spec.inbound.connect_to != "loopback"
         if can_clash and self._has_clash_rules:

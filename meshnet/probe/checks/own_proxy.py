@@ -51,10 +51,13 @@ def check_proxy(
         arrived = [probe.flow for probe in traced if probe.ok and (probe.spec, probe.port) == (server, group.port)]
         if not arrived:
             skipped.append(SkippedInterface("", "no probe of its senders got there", f"the proxy on port {group.port}"))
-        for flows in filter(None, ([flow for flow in arrived if flow.family == family] for family in FAMILIES)):
-            for run in GroupCases(group, flows, upstreams, policy.hosts[server].names.cidrs, locate).dry_runs():
-                answers = [_ask(worker, run) for worker in workers]
-                answer = next((answer for answer in answers if _fault(run, answer)), answers[0])
+        for family in FAMILIES:
+            flows = [flow for flow in arrived if flow.family == family]
+            if not flows:
+                continue
+            cases = GroupCases(group, flows, upstreams, policy.hosts[server].names.cidrs, locate)
+            for run in cases.dry_runs():
+                answer = _ask_all(workers, run)
                 results.append(_result(run, answer, server))
                 skipped += _gaps(run, answer, group, upstreams.get(run.via))
                 if answer.refusal and run.route != REJECTED:
@@ -63,9 +66,19 @@ def check_proxy(
     return Verification(tuple(results), tuple(dict.fromkeys(skipped)), notices=tuple(dict.fromkeys(notices)))
 
 
+def _ask_all(workers: Sequence[socket.socket], run: DryRun) -> Answer:
+    """Return the first wrong answer, or a right one if all are. A client may get any of the workers."""
+    answers = [_ask(worker, run) for worker in workers]
+    for answer in answers:
+        if _fault(run, answer):
+            return answer
+    return answers[0]
+
+
 def _ask(worker: socket.socket, run: DryRun) -> Answer:
     worker.send(json.dumps(run.question).encode())
-    answer = Answer(*(printable(str(part), MAX_TEXT) for part in json.loads(worker.recv(MAX_MESSAGE_BYTES))))
+    fields = json.loads(worker.recv(MAX_MESSAGE_BYTES))
+    answer = Answer._make(printable(str(field), MAX_TEXT) for field in fields)  # a worker is untrusted
     return answer._replace(route=TREATMENTS.get(answer.route, answer.route))
 
 
@@ -77,17 +90,27 @@ def _fault(run: DryRun, answer: Answer) -> str:
         return answer.route
     if answer.refusal:
         return "" if run.limits else f"refused: {answer.refusal}"
-    is_confined = all(any(matches_interface(rule.interfaces, answer.device) for rule in rules) for rules in run.limits)
-    return "" if is_confined or answer.routing_error else f"{answer.route}, on {answer.device or 'any interface'}"
+    if answer.routing_error:
+        return ""
+    for rules in run.limits:
+        if not any(matches_interface(rule.interfaces, answer.device) for rule in rules):
+            return f"{answer.route}, on {answer.device or 'any interface'}"
+    return ""
 
 
 def _result(run: DryRun, answer: Answer, server: str) -> ProbeResult:
     predicted: Disposition = "rejected" if run.route == REJECTED else "outbound-proxy"
-    field, spec = (run.rule.origin, run.rule.spec or server) if run.rule else ("rules", server)
+    field = "rules"
+    spec = server
+    if run.rule:
+        field = run.rule.origin
+        spec = run.rule.spec or server
     sender = run.question.arrival or f"uid {run.question.uid}"
-    limits = () if run.route == REJECTED or answer.routing_error else run.limits
-    interfaces = (" or ".join(name for rule in rules for name in rule.interfaces) for rules in limits)
-    route = ", only on ".join((run.route, *interfaces))
+    route = run.route
+    if run.route != REJECTED and not answer.routing_error:
+        for rules in run.limits:
+            interfaces = " or ".join(name for rule in rules for name in rule.interfaces)
+            route += f", only on {interfaces}"
     observed = _fault(run, answer) or predicted
     return ProbeResult(
         f"in the proxy, from {sender}: {run.title}", run.flow, predicted, field, observed, spec=spec, route=route

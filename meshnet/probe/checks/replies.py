@@ -43,12 +43,12 @@ def check_return_path(pod: Namespace, intent: Intent, families: tuple[Family, ..
         return ()
     families = tuple(family for family in families if family in path.families)
     with ProbeTestbed(pod, intent.sidecar, families, peer=None) as testbed, ExitStack() as stack:
-        conversations = [
-            _Conversation(name, flow, host, stack)
-            for family in families
-            for name, flow, host in _flows(testbed, intent, path, family)
-        ]
-        conversations = [entry for entry in conversations if is_left_alone(intent, entry.flow)]
+        conversations = []
+        for family in families:
+            for name, flow, host in _flows(testbed, intent, path, family):
+                conversation = _Conversation(name, flow, host, stack)  # this chooses the port
+                if is_left_alone(intent, conversation.flow):
+                    conversations.append(conversation)
         for entry in conversations:
             entry.start(pod)
         _converse(conversations)
@@ -146,9 +146,14 @@ def check_backend_routes(intent: Intent, families: tuple[Family, ...], *, has_dr
     routing = intent.backend.routing
     mark = intent.backend.mark.number if routing.reply_macs else 0
     results = []
-    for proxy in (proxy for proxy in routing.reply_via if proxy.family in families):
-        link = rtnetlink.route_to(proxy.family, proxy.network)
-        source, device = (link.source or 0, link.device) if link else (0, "")
+    for proxy in routing.reply_via:
+        if proxy.family not in families:
+            continue
+        source = 0
+        device = ""
+        if to_proxy := rtnetlink.route_to(proxy.family, proxy.network):
+            source = to_proxy.source or 0
+            device = to_proxy.device
         client = first_outside_address(proxy.family)
         for port in boundary_ports(routing.reply_ports):
             for transport in TRANSPORTS:

@@ -75,7 +75,8 @@ class PortUser:
         if is_lost:
             self._listeners["inbound-proxy"].setsockopt(*MIN_HOP_LIMIT[family], 2)
             client.setsockopt(*HOP_LIMIT[family], 1)
-        source, destination = (format_address(family, address) for address in (self.flow.source, self.flow.destination))
+        source = format_address(family, self.flow.source)
+        destination = format_address(family, self.flow.destination)
         connections.start_connecting(client, (source, self.port), (destination, self.flow.port))
         return client
 

@@ -26,6 +26,9 @@ from meshnet.probe.verify import ProbeResult
 CLIENTS = {4: "198.18.109.254", 6: "fd6d:6573:686e:6574::fe"}
 """Only these probes use these addresses."""
 
+PROTOCOL_NAMES = {6: "tcp", 17: "udp"}
+"""nft prints protocol numbers if /etc/protocols is missing."""
+
 REMEDY = "a NAT rule replaces the client's address; apply the spec with --backend nftables, whose rules come first"
 
 
@@ -35,20 +38,25 @@ def check_source_nat(pod: Namespace, intent: Intent, families: tuple[Family, ...
     if path is None:
         return
     identity = next(iter(return_path_senders(intent).values()))
-    for family in (family for family in families if family in path.families):
-        _, client = parse_address(CLIENTS[family])
+    for family in families:
+        if family not in path.families:
+            continue
         with pod.entered():
-            flows = [
-                Flow("out", family, transport, client, server, 80, printable(device), FIRST_APP_ID, FIRST_APP_ID)
-                for device, server in _servers(pod, family).items()
-                for transport in TRANSPORTS
-            ]
-            flows = [replace(flow, transparent=True, **identity) for flow in flows]
+            flows = [replace(flow, **identity) for flow in _proxy_flows(pod, family)]
             translated = _translated_sources(family, [flow for flow in flows if is_left_alone(intent, flow)])
         for flow in flows:
             if seen := translated.get((format_address(family, flow.destination), flow.transport)):
                 name = f"return path: proxy via {flow.interface}, over {flow.transport.upper()}"
                 yield ProbeResult(name, flow, "direct", path.origin, f"the server sees {seen}"), REMEDY
+
+
+def _proxy_flows(pod: Namespace, family: Family) -> Iterator[Flow]:
+    """Yield a flow from a made-up client's address through each interface, for each transport."""
+    _, client = parse_address(CLIENTS[family])
+    for device, server in _servers(pod, family).items():
+        for transport in TRANSPORTS:
+            flow = Flow("out", family, transport, client, server, 80, printable(device))
+            yield replace(flow, uid=FIRST_APP_ID, gid=FIRST_APP_ID, transparent=True)
 
 
 def _servers(pod: Namespace, family: Family) -> dict[str, int]:
@@ -79,6 +87,10 @@ def _translated_sources(family: Family, flows: list[Flow]) -> dict[tuple[str, st
         for flow in flows:
             ProbeClient(flow, source_port=0).close()
         listing = json.loads(run_nft("", "-j", "list", "set", ip, TABLE_NAME, "seen"))
-    elements = [element["concat"] for entry in listing["nftables"] for element in entry.get("set", {}).get("elem", ())]
-    # nft prints protocol numbers if /etc/protocols is missing.
-    return {(server, {6: "tcp", 17: "udp"}.get(protocol, protocol)): source for server, protocol, source in elements}
+    sources = {}
+    for entry in listing["nftables"]:
+        for element in entry.get("set", {}).get("elem", ()):
+            server, protocol, source = element["concat"]
+            transport = PROTOCOL_NAMES.get(protocol, protocol)
+            sources[server, transport] = source
+    return sources

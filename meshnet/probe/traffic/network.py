@@ -43,6 +43,7 @@ PROBE_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_ICMP, 
 
 
 def has_strict_rp_filter(pod: Namespace, interface: str) -> bool:
+    """Return whether an interface filters strictly. The kernel uses the larger of its own value and that of "all"."""
     values = (int(links.read_sysctl(pod, f"net/ipv4/conf/{key}/rp_filter")) for key in ("all", interface))
     return max(values) == STRICT_RP_FILTER
 
@@ -103,22 +104,13 @@ class ProbeTestbed:
             if self._existing_peer is None and 6 in self.families:
                 with debug.suppress(ToolError):  # a container's /proc/sys is read-only, and this only saves noise
                     links.disable_ipv6_autoconf(self.peer)
-            self.veths.append(
-                self._create_veth(self.unused_interface_name(), index=0)
-                if self._existing_peer is None
-                else find_existing_veth(self.pod, self.peer, self.families)
-            )
-            # Create the interfaces that the spec mentions, and remember any that had to be skipped.
+            if self._existing_peer is None:
+                main_veth = self._create_veth(self.unused_interface_name(), index=0)
+            else:
+                main_veth = find_existing_veth(self.pod, self.peer, self.families)
+            self.veths.append(main_veth)
             skipped = tuple(self._create_spec_interfaces())
-            own = links.addresses(self.pod)
-            used_addresses = frozenset(
-                (address.family, number)
-                for address in (*own, *links.addresses(self.peer))
-                for number in (address.number, address.subnet.network, address.subnet.last)
-            )
-            own_addresses = frozenset((address.family, address.number) for address in own if address.is_global)
-            pod_links = tuple(veth.link for veth in self.veths)
-            self.layout = NetworkLayout(self.families, pod_links, skipped, used_addresses, own_cgroup(), own_addresses)
+            self.layout = self._read_layout(skipped)
             self.reset_routes()
         except BaseException:
             self.__exit__(None, None, None)
@@ -138,6 +130,17 @@ class ProbeTestbed:
         self.veths = []
         if self._existing_peer is None:
             self.peer.close()
+
+    def _read_layout(self, skipped: tuple[tuple[str, str], ...]) -> NetworkLayout:
+        own = links.addresses(self.pod)
+        used = set()
+        for address in (*own, *links.addresses(self.peer)):
+            # Both ends of a subnet may be broadcast or anycast addresses.
+            for number in (address.number, address.subnet.network, address.subnet.last):
+                used.add((address.family, number))
+        own_addresses = frozenset((address.family, address.number) for address in own if address.is_global)
+        pod_links = tuple(veth.link for veth in self.veths)
+        return NetworkLayout(self.families, pod_links, skipped, frozenset(used), own_cgroup(), own_addresses)
 
     def reset_routes(self) -> None:
         """Give each link its table, and forget the flows that were prepared."""
@@ -162,7 +165,8 @@ class ProbeTestbed:
 
     def can_route(self, probe: Probe) -> bool:
         flow = probe.flow
-        return (flow.family, flow.exit if flow.direction == "in" else flow.interface) not in self.unrouted
+        way_out = flow.exit if flow.direction == "in" else flow.interface
+        return (flow.family, way_out) not in self.unrouted
 
     def _probe_entries(self, family: Family) -> list[conntrack.Entry]:
         addresses: list[int] = []
@@ -178,7 +182,10 @@ class ProbeTestbed:
         source, destination = entry.original
         if (family, source, destination[0]) in self._senders or (family, destination, source[0]) in self._senders:
             return True
-        for link in (veth.link for veth in self.veths if veth.temporary):
+        for veth in self.veths:
+            if not veth.temporary:
+                continue
+            link = veth.link
             made_up = link.pod[family], link.peer[family]
             if source[0] == link.remote_address[family]:
                 return destination[0] in made_up or LOOPBACK[family].contains(family, destination[0])

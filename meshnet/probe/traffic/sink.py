@@ -5,6 +5,7 @@ So no probe reaches a running proxy, which would pass it on to a real server, an
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum
@@ -54,15 +55,18 @@ def sink_rules(family: Family, senders: Iterable[tuple[int, int]], *, with_label
 
     ``with_label`` keeps them out of the reported refusals. Only a kernel that has such rules is sure to have labels.
     """
-    ip, icmp = ("ip", "icmp") if family == 4 else ("ip6", "icmpv6")
+    ip = "ip" if family == 4 else "ip6"
+    icmp = "icmp" if family == 4 else "icmpv6"
+    icmp_protocol = socket.IPPROTO_ICMP if family == 4 else socket.IPPROTO_ICMPV6
     pairs = [(format_address(family, address), str(port)) for address, port in senders]
-    addresses, ids = (", ".join(dict.fromkeys(column)) for column in zip(*pairs, strict=True))
+    addresses = ", ".join(dict.fromkeys(address for address, _ in pairs))
+    ids = ", ".join(dict.fromkeys(port for _, port in pairs))
     ping = f"{ip} saddr {{ {addresses} }} {icmp} id @pings"  # nft 0.9.8 can't concatenate an id
     probes = (f"meta l4proto {{ tcp, udp }} {ip} saddr . th sport @probes", ping)
     # These find a probe whose source was translated, and the reset or ICMP error that rejects one.
     related = [
         f"ct original protocol {protocol} ct original {ip} saddr . ct original proto-src @probes"
-        for protocol in (6, 17, 1 if family == 4 else 58)
+        for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP, icmp_protocol)
     ]
     trace = "; ".join(f"{match} meta nftrace set 1" for match in probes)
     drop = "; ".join(f"{match} drop" for match in (*probes, *related))

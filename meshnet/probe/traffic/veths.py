@@ -78,11 +78,16 @@ def _find_address_pair(
     pod: Namespace, peer: Namespace, family: Family
 ) -> tuple[InterfaceAddress, InterfaceAddress] | None:
     """Return a (pod address, peer address) pair on the same subnet, or None if there is none."""
-    pod_addresses, peer_addresses = (
-        [address for address in links.addresses(namespace) if address.family == family and address.is_global]
-        for namespace in (pod, peer)
-    )
-    pairs = (
-        (pod, peer) for pod in pod_addresses for peer in peer_addresses if not pod.on_loopback and not peer.on_loopback
-    )
-    return next(((pod, peer) for pod, peer in pairs if pod.subnet == peer.subnet and pod != peer), None)
+    peer_addresses = _link_addresses(peer, family)
+    for pod_address in _link_addresses(pod, family):
+        for peer_address in peer_addresses:
+            if pod_address.subnet == peer_address.subnet and pod_address != peer_address:
+                return pod_address, peer_address
+    return None
+
+
+def _link_addresses(namespace: Namespace, family: Family) -> list[InterfaceAddress]:
+    addresses = links.addresses(namespace)
+    return [
+        address for address in addresses if address.family == family and address.is_global and not address.on_loopback
+    ]
