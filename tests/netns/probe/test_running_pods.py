@@ -123,3 +123,15 @@ def test_syn_cookies(pod, tmp_path):
         running.start()
         run(pod.pod, "sysctl", "net.ipv4.tcp_syncookies=2")
         assert bool(meshnet.verify(netns=pod.name)) == (not running.wrong_requests(10))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
+def test_syn_cookies_reach_the_proxy_if_older_connections_are_not_exempt(pod, tmp_path, backend):
+    setup = Setup(backend=backend)
+    with RunningPod(pod, setup, tmp_path) as running:
+        running.start()
+        spec = {"apiVersion": "meshnet/v1", "kind": "Interception", "enrol": "any-segment"} | setup.fields()
+        meshnet.apply(spec, netns=pod.name)
+        run(pod.pod, "sysctl", "net.ipv4.tcp_syncookies=2")
+        assert not running.wrong_requests(10)
