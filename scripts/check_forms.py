@@ -40,9 +40,18 @@ def joins_assignments(node: ast.AST) -> bool:
     return False
 
 
-def nests_conditions(node: ast.AST) -> bool:
-    """Return whether a conditional expression contains another."""
-    return isinstance(node, ast.IfExp) and sum(isinstance(part, ast.IfExp) for part in ast.walk(node)) > 1
+def unpacks_loop(node: ast.Assign) -> bool:
+    """Return whether a loop stands for several assignments, as in `a, b = (f(x) for x in (c, d))`."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.GeneratorExp(generators=[loop])):
+            has_rest = any(isinstance(target, ast.Starred) for target in targets)
+            return isinstance(loop.iter, ast.Tuple) and not has_rest
+    return False
+
+
+def count_conditions(node: ast.AST) -> int:
+    """Return the number of conditional expressions in an expression."""
+    return sum(isinstance(part, ast.IfExp) for part in ast.walk(node))
 
 
 def is_condition(node: ast.expr) -> bool:
@@ -67,10 +76,12 @@ def find_forms(source: str) -> Iterator[tuple[int, str]]:
         match node:
             case ast.Assign() if joins_assignments(node):
                 yield node.lineno, "write each assignment on its own line"
-            case ast.IfExp() if nests_conditions(node):
+            case ast.IfExp() if count_conditions(node) > 1:
                 yield node.lineno, "use an if statement instead of nested conditional expressions"
-            case ast.For(iter=ast.IfExp()) | ast.AsyncFor(iter=ast.IfExp()) | ast.comprehension(iter=ast.IfExp()):
+            case ast.For() | ast.AsyncFor() | ast.comprehension() if count_conditions(node.iter):
                 yield node.iter.lineno, "test the condition before the loop"
+            case ast.Assign() if unpacks_loop(node):
+                yield node.lineno, "write each assignment on its own line, without the loop"
             case ast.BinOp(op=ast.Mult()) if is_condition(node.left) or is_condition(node.right):
                 yield node.lineno, "use if instead of multiplying by a condition"
             case ast.Name(id="one", ctx=ast.Store()) | ast.arg(arg="one"):

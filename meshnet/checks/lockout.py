@@ -153,11 +153,13 @@ def _describe_taken(
     listed = list(dict.fromkeys((*ssh, *tunnels, *(() if named else sorted(services)))))
     if not listed:
         return
-    labels = [
-        f"{transport.upper()} port {port}" + (f" ({printable(name)})" if name else "")
-        for transport, port in listed[:MAX_LISTED_PORTS]
-        for name in ["SSH" if (transport, port) in ssh else names.get((transport, port))]
-    ]
+    labels = []
+    for transport, port in listed[:MAX_LISTED_PORTS]:
+        label = f"{transport.upper()} port {port}"
+        name = "SSH" if (transport, port) in ssh else names.get((transport, port))
+        if name:
+            label += f" ({printable(name)})"
+        labels.append(label)
     more = f" and {len(listed) - len(labels)} more" if len(listed) > len(labels) else ""
     effects = {"reject": "rejects", "forward": f"forwards to {capture.target} all"}
     effect = effects.get(capture.action, f"gives the proxy on port {capture.port}")

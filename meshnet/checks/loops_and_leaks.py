@@ -102,10 +102,8 @@ def _leaking_resolvers(combined: CombinedSpecs, captures: CaptureList, selector:
 
 def _flows_of_senders(selector: Selector, family: Family, transport: FlowTransport) -> Iterator[Flow]:
     """Yield queries to a remote server. One end of a range may belong to the proxy, so both are tried."""
-    uids, gids = (
-        [number for pair in (ranges or ())[:8] for number in pair] or [ORDINARY_ID]
-        for ranges in (selector.users, selector.groups)
-    )
+    uids = [number for pair in (selector.users or ())[:8] for number in pair] or [ORDINARY_ID]
+    gids = [number for pair in (selector.groups or ())[:8] for number in pair] or [ORDINARY_ID]
     server = REMOTE_CLIENTS[family]
     query = Flow("out", family, transport, server + 1, server, DNS_PORT, "eth0")
     for cgroup in (selector.cgroups or (None,))[:8]:

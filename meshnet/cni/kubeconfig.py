@@ -43,7 +43,9 @@ def read_kubeconfig(path: str) -> Credentials:
     """
     try:
         data = _parse_json_or_yaml(read_text(path))
-        contexts, clusters, users = (_index_by_name(data, key) for key in ("contexts", "clusters", "users"))
+        contexts = _index_by_name(data, "contexts")
+        clusters = _index_by_name(data, "clusters")
+        users = _index_by_name(data, "users")
         current = data.get("current-context") or next(iter(contexts))
         context = contexts[current]["context"]
         cluster = clusters[context["cluster"]]["cluster"]

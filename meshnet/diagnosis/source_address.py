@@ -186,5 +186,6 @@ def find_connection_change(
         fix = "let the proxy bind the client's address, or pass it on with the PROXY protocol or X-Forwarded-For"
     captures = (hop for hop in first.hops if isinstance(hop.target, Tproxy) or changes_destination(hop))
     position, rule = next(((_position(hop), hop.rule.display_text) for hop in captures if hop.rule), ("", ""))
-    original, seen = (format_address(flow.family, address) for address in (flow.source, connection.app_sees))
+    original = format_address(flow.family, flow.source)
+    seen = format_address(flow.family, connection.app_sees)
     return SourceChange(original, seen, "application", "the sidecar opens a new connection", fix, position, rule)

@@ -189,12 +189,12 @@ def _require_known_version(data: Content) -> None:
 
 
 def _decode_spec(record: Any, appendix: memoryview) -> StoredSpec:
-    uids, gids = (
-        tuple((name, _typed(number, int)) for name, number in record[key].items()) for key in ("users", "groups")
-    )
+    uids = tuple(((name, _typed(number, int)) for name, number in record["users"].items()))
+    gids = tuple(((name, _typed(number, int)) for name, number in record["groups"].items()))
     if not all(0 <= number <= MAX_ID for _, number in (*uids, *gids)):
         raise ValueError("invalid id")
-    resolvers, node = (tuple(map(parse_cidr, _typed(record[key], list))) for key in ("resolvers", "node"))
+    resolvers = tuple(map(parse_cidr, _typed(record["resolvers"], list)))
+    node = tuple(map(parse_cidr, _typed(record["node"], list)))
     links = record.get("containers", {})
     containers = tuple(
         NamedSender(name, tuple(map(_decode_link, _typed(encoded, list)))) for name, encoded in links.items()

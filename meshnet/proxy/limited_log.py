@@ -57,10 +57,8 @@ def protect_streams() -> None:
         return
     protect_output()
     _losses.dropped = memoryview(mmap.mmap(-1, _losses.dropped.nbytes)).cast("Q")
-    sys.stdout, sys.stderr = (
-        io.TextIOWrapper(io.BufferedWriter(_Stream(fd)), "utf-8", "backslashreplace", line_buffering=True)
-        for fd in (STDOUT_FD, STDERR_FD)
-    )
+    sys.stdout = _text_stream(STDOUT_FD)
+    sys.stderr = _text_stream(STDERR_FD)
 
 
 class _Stream(io.RawIOBase):
@@ -162,3 +160,7 @@ class LimitedLog:
 
         lines = traceback.format_exception(context["exception"]) if "exception" in context else []
         self.warn("exception", f"internal error: {context['message']}\n{''.join(lines).rstrip()}")
+
+
+def _text_stream(fd: int) -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BufferedWriter(_Stream(fd)), "utf-8", "backslashreplace", line_buffering=True)

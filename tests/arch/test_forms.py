@@ -11,6 +11,8 @@ COMPRESSED = [
     "self.a, self.b = p.a, p.b",
     "x = a if c else b if d else e",
     "for x in xs if c else (): pass",
+    "for x in enumerate(xs if c else ()): pass",
+    "a, b = (f(x) for x in (c, d))",
     "[x for x in (xs if c else ())]",
     "f\"rule{'s' * (count > 1)}\"",
     "[flag] * self.is_on",

@@ -190,7 +190,8 @@ def _searches(runtime: Runtime, directory: str, root: str) -> bool:
 
 def _is_same_directory(root: str, first: str, second: str) -> bool:
     """Return whether two paths on the node lead to one directory, through links or a bind mount."""
-    first, second = (root + resolve_links(root, path) for path in (first, second))
+    first = root + resolve_links(root, first)
+    second = root + resolve_links(root, second)
     try:
         return os.path.samefile(first, second)
     except OSError:  # the installer may have to create it

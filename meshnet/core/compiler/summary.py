@@ -281,7 +281,8 @@ class _Writer:
 def _unwrap_line(entry: UnwrapEntry) -> str:
     transports = " and ".join(map(str.upper, entry.transports))
     place = f" in the container {entry.container}" if entry.container else ""
-    listeners, targets = (_join([str(sockets) for sockets in some], "or") for some in (entry.listen, entry.to))
+    listeners = _join([str(sockets) for sockets in entry.listen], "or")
+    targets = _join([str(sockets) for sockets in entry.to], "or")
     verb = "are" if len(entry.transports) > 1 else "is"
     return f"{transports} to {listeners} {verb} unwrapped and sent to {targets}{place}"
 

@@ -127,7 +127,8 @@ def _parse_ipv6(text: str) -> int | None:
     if (embedded := _parse_ipv4(end) if "." in end else None) is not None:
         text = f"{start}:{embedded >> 16:x}:{embedded & 0xFFFF:x}"
     head, gap, tail = text.partition("::")
-    before, after = (part.split(":") if part else [] for part in (head, tail))
+    before = head.split(":") if head else []
+    after = tail.split(":") if tail else []
     omitted = 8 - len(before) - len(after)
     has_eight_groups = omitted > 0 if gap else omitted == 0
     groups = [*before, *["0"] * omitted, *after]

@@ -98,9 +98,10 @@ def build_search(keys: Sequence[Key], simulator: Simulator) -> Callable[[Packet]
 def _build_index(keys: Sequence[Key], simulator: Simulator) -> Callable[[Packet], Iterable[int]]:
     """Index the keys by the address or port that varies most."""
     indexes: dict[Field, dict[int, list[int]]] = {}
-    for position, key in enumerate(keys if len(keys) >= MIN_KEYS_TO_INDEX else ()):
-        for name, number in filter(None, map(_exact_value, key)):
-            indexes.setdefault(name, {}).setdefault(number, []).append(position)
+    if len(keys) >= MIN_KEYS_TO_INDEX:
+        for position, key in enumerate(keys):
+            for name, number in filter(None, map(_exact_value, key)):
+                indexes.setdefault(name, {}).setdefault(number, []).append(position)
     if not indexes:
         return lambda _: range(len(keys))
     field, index = max(indexes.items(), key=lambda item: len(item[1]))

@@ -56,7 +56,8 @@ def symptom_question(system: System, symptom: Symptom) -> Question:
         link = symptom.interface if was_seen else _arrival_link(system, symptom.source, symptom.destination)
         flow = replace(Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link), **recorded)
         return ask(system, replace(flow, source_mac=symptom.source_mac or _container_mac(system, symptom.source)))
-    uid, gid = (APPLICATION_ID if number is None else number for number in (symptom.uid, symptom.gid))
+    uid = APPLICATION_ID if symptom.uid is None else symptom.uid
+    gid = APPLICATION_ID if symptom.gid is None else symptom.gid
     flow = replace(system.outbound_flow(*server, uid, gid), **recorded)
     programs = [
         process for process in system.snapshot.processes if process.uid == uid and uid and process not in system.proxies

@@ -130,15 +130,17 @@ class Finding:
             lines.append(f"   {_format_rule(self.culprit)}")
         lines += [f"   {line}" for line in self.details]
         lines += [f"     {_format_rule(rule)}" for rule in self.shadowed_by]
-        for number, step in enumerate(self.steps if verbose else (), 1):
-            lines.append(f"   {number}. {step.title}: the packet {step.reason}")
-            if number == self.failing_step:
-                lines += step.format_hops("      ").splitlines()
+        if verbose:
+            for number, step in enumerate(self.steps, 1):
+                lines.append(f"   {number}. {step.title}: the packet {step.reason}")
+                if number == self.failing_step:
+                    lines += step.format_hops("      ").splitlines()
         is_untried = not self.tried and self.kind != SEAL_STOPPED
         caveat = " (not tried)" if is_untried else ""
         lines.append(f"   fix: {self.fix}{caveat}")
         is_cut = len(self.changes) > 4 and not verbose
-        lines += [f"   it changes {change}" for change in self.changes[: 3 if is_cut else None]]
+        changes = self.changes[:3] if is_cut else self.changes
+        lines += [f"   it changes {change}" for change in changes]
         if is_cut:
             lines.append(f"   and {len(self.changes) - 3} more kinds of traffic (use -v to show)")
         # Names read from a pod may contain terminal control characters.

@@ -119,7 +119,8 @@ def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:
         covered = {table.name for table in outlines if table.family == NFT_FAMILY[family]}
         tables = []
         for dump in state.variants:
-            for table in _parse_iptables(dump, family, covered if dump.variant == "nft" else set(), unread):
+            covered_by_nft = covered if dump.variant == "nft" else set()
+            for table in _parse_iptables(dump, family, covered_by_nft, unread):
                 tables.append((dump.variant, table))
         named = list(_with_distinct_names(tables))
         variants |= {(family, table.name): variant for variant, table in named}

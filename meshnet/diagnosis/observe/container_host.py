@@ -76,7 +76,8 @@ def read_container_host(
 def is_container(ref: NamespaceRef) -> bool:
     """Return whether a pid is in the cgroup of a container that is no pod's, and that doctor isn't in itself."""
     with contextlib.suppress(OSError):
-        other, own = (Path(f"/proc/{pid}/cgroup").read_text(errors="replace") for pid in (ref.text, "self"))
+        other = Path(f"/proc/{ref.text}/cgroup").read_text(errors="replace")
+        own = Path("/proc/self/cgroup").read_text(errors="replace")
         return (
             ref.kind == "pid"
             and "kubepods" not in other

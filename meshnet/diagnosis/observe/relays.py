@@ -137,10 +137,9 @@ def _configured(process: Process, syntax: Syntax) -> Iterator[Relay]:
         if syntax.options and (path := next(iter(named), syntax.path)):
             sections += _sections(files.read(path))
     for section in sections:
-        host, is_udp, has_header = (
-            re.search(pattern, section, re.IGNORECASE) if pattern else None
-            for pattern in (syntax.host, syntax.udp, syntax.header)
-        )
+        host = re.search(syntax.host, section, re.IGNORECASE) if syntax.host else None
+        is_udp = re.search(syntax.udp, section, re.IGNORECASE) if syntax.udp else None
+        has_header = re.search(syntax.header, section, re.IGNORECASE) if syntax.header else None
         for target in re.finditer(syntax.target, section, re.IGNORECASE):
             name = host["host"] if host else target.groupdict().get("host") or "localhost"
             if endpoint := parse_endpoint(f"{name}:{target['port']}"):

@@ -124,10 +124,8 @@ def select_attempts(
         family = attempt.family
         if PROBE_SOURCES[family].contains(family, attempt.source):
             continue  # conntrack remembers some of verify's probes
-        is_from_host, is_to_host = (
-            (family, address) in own or LOOPBACK[family].contains(family, address)
-            for address in (attempt.source, attempt.destination)
-        )
+        is_from_host = (family, attempt.source) in own or LOOPBACK[family].contains(family, attempt.source)
+        is_to_host = (family, attempt.destination) in own or LOOPBACK[family].contains(family, attempt.destination)
         # Published ports are translated, but if a firewall drops the packet first, conntrack doesn't show that.
         is_closed = is_to_host and not attempt.is_redirected and (attempt.transport, attempt.port) not in served
         # A UDP flow may have begun before its port was published.

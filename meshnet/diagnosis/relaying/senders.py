@@ -82,7 +82,8 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
         _partition(IDS, [*groups, *(selector.groups or () for selector in selectors)]),
         dict.fromkeys(["", *cgroups, *(path for selector in selectors for path in selector.cgroups or ())]),
     ):
-        uid, gid = (APPLICATION_ID if contains(ids, APPLICATION_ID) else ids[0][0] for ids in (uids, gids))
+        uid = APPLICATION_ID if contains(uids, APPLICATION_ID) else uids[0][0]
+        gid = APPLICATION_ID if contains(gids, APPLICATION_ID) else gids[0][0]
         keys = {
             "users": format_ranges(uids) if any(contains(ranges, uid) for ranges in users) else (),
             "groups": format_ranges(gids) if any(contains(ranges, gid) for ranges in groups) else (),

@@ -149,8 +149,10 @@ def _use_of_resolved() -> Use:
         line = re.search(r"(?m)^\s*hosts\s*:([^#\n]*)", NSS_CONFIG.read_text(errors="replace"))
     except FileNotFoundError:
         line = None
+    if line is None:
+        return Use.ON_PURPOSE
     use = Use.ALWAYS
-    for module, actions in re.findall(r"([\w-]+)\s*(\[[^]]*\])?", line[1] if line else ""):
+    for module, actions in re.findall(r"([\w-]+)\s*(\[[^]]*\])?", line[1]):
         if module == "resolve":
             return use
         if module == "dns":

@@ -116,7 +116,8 @@ class Options:
     def overridden(self, flags: Mapping[str, Any]) -> Options:
         """Like ``with_values``, but drop the earlier values that the new ones contradict."""
         declared = {*(flags.get("http") or ()), *(flags.get("tcp") or ())}
-        http, tcp = (tuple(port for port in ports if port not in declared) for ports in (self.http, self.tcp))
+        http = tuple(port for port in self.http if port not in declared)
+        tcp = tuple(port for port in self.tcp if port not in declared)
         remainder = replace(self, http=http, tcp=tcp)
         if not flags.get("envoy", self.envoy):
             remainder = replace(self, http=(), tcp=(), bind_to_lo=True)

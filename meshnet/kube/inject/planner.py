@@ -80,9 +80,8 @@ def _warnings(spec: Spec, envoy: EnvoyOptions | None, limits: dict[str, str]) ->
                 "the spec intercepts the proxy's liveness probe, which then queues with other connections and can fail "
                 f"under load; add {READY_PORT} to inbound.excludePorts"
             )
-        connections, per_client = (
-            int(limits.get(name, MAX_CONNECTIONS)) for name in ("max-connections", "max-per-client")
-        )
+        connections = int(limits.get("max-connections", MAX_CONNECTIONS))
+        per_client = int(limits.get("max-per-client", MAX_CONNECTIONS))
         yield from sidecar_warnings(spec, connections, per_client, int(limits.get("max-flows", DEFAULT_FLOWS)))
         return
     yield from bootstrap_warnings(spec, envoy)

@@ -42,7 +42,8 @@ def _amount(value: object) -> Fraction:
 
 def _request_and_limit(owner: Object, name: str) -> tuple[Fraction, Fraction]:
     """A missing request defaults to the limit, and Kubernetes treats zero as none."""
-    request, limit = (value_at(owner, "resources", key, name) for key in ("requests", "limits"))
+    request = value_at(owner, "resources", "requests", name)
+    limit = value_at(owner, "resources", "limits", name)
     return _amount(limit if request is None else request), _amount(limit)
 
 

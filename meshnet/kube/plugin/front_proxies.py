@@ -88,7 +88,8 @@ def find_front_proxies(kubectl: Kubectl, namespace: str, service: str, ports: Se
     for kind, (api, resource) in kinds.items():
         try:
             for manifest in _list(kubectl, api, resource, namespace, result.unseen):
-                owner, name = (text_at(manifest, "metadata", key) for key in ("namespace", "name"))
+                owner = text_at(manifest, "metadata", "namespace")
+                name = text_at(manifest, "metadata", "name")
                 if any(backend in targets for backend in BACKEND_READERS[kind](manifest, owner)):
                     result.found.append(FrontProxy(kind, f"{owner}/{name}", REASON, FIXES.get(kind, HTTP_FIX)))
         except MeshnetError as error:

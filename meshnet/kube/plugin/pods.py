@@ -121,7 +121,8 @@ def select_pods(
 def _selector(workload: Object, reference: str) -> str:
     selector = mapping_at(workload, "spec", "selector")
     is_plain = all(isinstance(value, str) for value in selector.values())  # as in a Service
-    terms = [f"{key}={value}" for key, value in (selector if is_plain else mapping_at(selector, "matchLabels")).items()]
+    labels = selector if is_plain else mapping_at(selector, "matchLabels")
+    terms = [f"{key}={value}" for key, value in labels.items()]
     for term in objects_at(selector, "matchExpressions"):
         if text_at(term, "operator") not in OPERATORS:
             raise UsageError(f"{reference} has an invalid selector", "select its pods with -l")

@@ -74,7 +74,8 @@ def parse_frame(frame: Frame) -> Segment | None:
     parsed = frames.parse_frame(frame.data)
     if parsed is None or parsed.transport == "icmp":
         return None
-    source, destination = (format_address(parsed.family, host) for host in (parsed.source, parsed.destination))
+    source = format_address(parsed.family, parsed.source)
+    destination = format_address(parsed.family, parsed.destination)
     flow = (source, parsed.source_port, destination, parsed.port)
     numbers = (parsed.flag_bits, parsed.sequence, parsed.acknowledged, len(parsed.payload), parsed.mss)
     return Segment(frame, parsed.family, TCP if parsed.transport == "tcp" else UDP, *flow, *numbers)

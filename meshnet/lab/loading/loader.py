@@ -56,7 +56,8 @@ def _as_overrides(**fields: object) -> tuple[tuple[str, object], ...]:
 
 
 def _build_spec(kind: str = KIND, **sections: Any) -> AnySpec:
-    own_keys = {field.attribute for field in (HOST if kind == HOST_KIND else SPEC).fields}
+    schema = HOST if kind == HOST_KIND else SPEC
+    own_keys = {field.attribute for field in schema.fields}
     if foreign := [field.key for field in SCENARIO_SPEC.fields if field.attribute in sections.keys() - own_keys]:
         raise InvalidValue(f"a spec of kind {kind} has no field {foreign[0]}", "remove it, or change the spec's kind")
     if kind != HOST_KIND:
@@ -178,7 +179,10 @@ def parse_scenario(text: str, name: str) -> Scenario:
     """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
     try:
         fields = _decode(text, name)
-        about, symptom, cause, fix = (fields.pop(key, "") for key in ("about", "symptom", "cause", "fix"))
+        about = fields.pop("about", "")
+        symptom = fields.pop("symptom", "")
+        cause = fields.pop("cause", "")
+        fix = fields.pop("fix", "")
         layout = fields.pop("topology", Layout())
         overrides = fields.pop("variants", ())
         problem_variant = fields.pop("problem_variant", "")

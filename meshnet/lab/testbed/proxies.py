@@ -145,7 +145,8 @@ def _haproxy_front(proxy: FrontProxy) -> _Program:
 def _haproxy_gateway(gateway: Gateway) -> _Program:
     is_tproxy = gateway.settings.outbound_mode == "tproxy"
     lines = []
-    for family, host in usable(LOOPBACK if is_tproxy else WILDCARD).items():
+    hosts = LOOPBACK if is_tproxy else WILDCARD
+    for family, host in usable(hosts).items():
         server = f"server original {WILDCARD[family]}:0"
         lines += [f"listen ipv{family}", f"bind {endpoint(host, gateway.settings.outbound_port)} v6only transparent"]
         lines += [f"use_backend local{family} if {{ src_is_local }}", server]

@@ -338,9 +338,8 @@ def _embedded_counts(child: Child) -> Counts:
     stats = child.stats()
     # A connection to the proxy's own port ("direct_refused") counts as a loop: the proxy would forward it to itself.
     loops = stats["loops_refused"] + stats["direct_refused"]
-    inbound, outbound = (
-        stats[f"accepted_{way}"] + stats.get(f"udp_accepted_{way}", 0) for way in ("inbound", "outbound")
-    )
+    inbound = stats["accepted_inbound"] + stats.get("udp_accepted_inbound", 0)
+    outbound = stats["accepted_outbound"] + stats.get("udp_accepted_outbound", 0)
     return Counts(inbound, outbound, loops, stats["upstream_failures"])
 
 

@@ -67,7 +67,8 @@ def start_query(ask: Ask, message: bytes) -> asyncio.Future[Result]:
 
 async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
     """Return a name's addresses, IPv4 first. Raises LookupFailed if there is none and a query failed."""
-    ipv4, ipv6 = (start_query(ask, wire.build_query(name, record_type, 0)) for record_type in (wire.A, wire.AAAA))
+    ipv4 = start_query(ask, wire.build_query(name, wire.A, 0))
+    ipv6 = start_query(ask, wire.build_query(name, wire.AAAA, 0))
     first = await ipv4
     has_ipv4 = not isinstance(first, LookupFailed) and first.addresses()
     if not ipv6.done():

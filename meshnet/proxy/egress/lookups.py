@@ -257,7 +257,8 @@ def _rejects_some_addresses(rule: NameRule) -> bool:
 def _is_opened_by_name(route: Route, host: str) -> bool:
     """Return whether only the name allows an address. A resolver that the client chose could claim any for it."""
     target = locate(host), route.destination.port, route.transport, route.destination.family
-    by_name, by_address = (decide(route.group, name, *target).verdict for name in (route.name, None))
+    by_name = decide(route.group, route.name, *target).verdict
+    by_address = decide(route.group, None, *target).verdict
     return by_address is Verdict.REJECT and by_name is not Verdict.REJECT
 
 

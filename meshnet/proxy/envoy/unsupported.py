@@ -104,9 +104,10 @@ def envoyfilter_warnings(spec: Spec) -> Iterator[str]:
     ):
         if setting != istio_setting:
             yield unused_by_envoyfilter(name)
+    dns_port = spec.dns.port if spec.dns.capture != "off" else None
     for name, port, istio_port in (
         ("inbound.tunnelPort", spec.inbound.tunnel_port, DEFAULT.inbound.tunnel_port),
-        ("dns.port", spec.dns.port if spec.dns.capture != "off" else None, DEFAULT.dns.port),
+        ("dns.port", dns_port, DEFAULT.dns.port),
     ):
         if port not in (None, istio_port):
             yield f"{name} has no effect with --envoyfilter: the patch does not move Istio's listener; use {istio_port}"

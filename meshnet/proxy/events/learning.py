@@ -76,7 +76,8 @@ class LearnedPolicy:
 
     def add(self, record: ConnectionRecord) -> None:
         """Note the record's destinations. Call ``save`` once ``due`` has passed."""
-        for target in filter(None, [refused_target(record)] if self._is_wanted else _used_targets(record)):
+        targets = [refused_target(record)] if self._is_wanted else _used_targets(record)
+        for target in filter(None, targets):
             if target in self._targets or (self._is_wanted and not self._is_wanted(target)):
                 continue
             if len(self._targets) >= 2 * MAX_RULES:  # most names come twice, with their lookup

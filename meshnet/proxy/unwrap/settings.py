@@ -104,11 +104,13 @@ def listen_endpoints(ranges: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
 
 def target_endpoints(targets: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
     """Return the endpoints, with localhost for the wildcard address, as Linux would connect."""
-    return tuple(
-        to_endpoint(target.address.family, target.address.network or LOCALHOST[target.address.family].network, port)
-        for target in targets
-        for port in (target.ports.first if target.ports and target.ports.is_single else 0,)
-    )
+    endpoints = []
+    for target in targets:
+        family = target.address.family
+        address = target.address.network or LOCALHOST[family].network
+        port = target.ports.first if target.ports and target.ports.is_single else 0
+        endpoints.append(to_endpoint(family, address, port))
+    return tuple(endpoints)
 
 
 def to_endpoint(family: int, address: int, port: int) -> Endpoint:

@@ -206,9 +206,10 @@ def _write(path: str, content: str | bytes) -> None:
 
 
 def _mount(source: str, target: str, fs_type: str = "", flags: int = 0, options: str = "") -> None:
-    source_arg, target_arg, type_arg, options_arg = (
-        os.fsencode(text) if text else None for text in (source, target, fs_type, options)
-    )
+    source_arg = os.fsencode(source) if source else None
+    target_arg = os.fsencode(target) if target else None
+    type_arg = os.fsencode(fs_type) if fs_type else None
+    options_arg = os.fsencode(options) if options else None
     _call(f"mount on {target}", "mount", source_arg, target_arg, type_arg, flags, options_arg)
 
 

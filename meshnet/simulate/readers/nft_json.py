@@ -38,7 +38,8 @@ def _commands(entry: Any, verb: str) -> Iterator[str]:
         flags = f" {{ flags {_expression(body['flags'])}; }}" if body.get("flags") else ""
         yield f"{verb} table {_word(body['family'])} {_word(body['name'])}{flags}"
     elif kind in ("chain", "rule", "set", "map", "element"):
-        path = " ".join(_word(body[key]) for key in ("family", "table", "chain" if kind == "rule" else "name"))
+        name_key = "chain" if kind == "rule" else "name"
+        path = " ".join(_word(body[key]) for key in ("family", "table", name_key))
         yield f"{verb} {kind} {path} {_definition(kind, body)}"
 
 

@@ -29,9 +29,10 @@ from meshnet.core.kernel.netlink.client import (
 from meshnet.core.model.names import NFT_TABLE_COMMENT, admitted_family
 
 # From linux/netfilter/nf_tables.h.
-GET_SET, NEW_ELEMENTS, GET_ELEMENTS, DELETE_ELEMENTS = (
-    nft_table.SUBSYSTEM << 8 | message for message in (10, 12, 13, 14)
-)
+GET_SET = nft_table.SUBSYSTEM << 8 | 10
+NEW_ELEMENTS = nft_table.SUBSYSTEM << 8 | 12
+GET_ELEMENTS = nft_table.SUBSYSTEM << 8 | 13
+DELETE_ELEMENTS = nft_table.SUBSYSTEM << 8 | 14
 TABLE = 1
 SET = 2
 ELEMENTS = 3
@@ -43,7 +44,9 @@ CREATE = 0x400
 BATCH_ELEMENTS = 256
 
 # From linux/netfilter/ipset/ip_set.h.
-IPSET_ADD, IPSET_DELETE, IPSET_TEST = (ipsets.SUBSYSTEM << 8 | command for command in (9, 10, 11))
+IPSET_ADD = ipsets.SUBSYSTEM << 8 | 9
+IPSET_DELETE = ipsets.SUBSYSTEM << 8 | 10
+IPSET_TEST = ipsets.SUBSYSTEM << 8 | 11
 IPSET_TIMEOUT = 6
 IPSET_FULL = 4352
 

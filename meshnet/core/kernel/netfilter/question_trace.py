@@ -33,7 +33,9 @@ BURST = 20
 MAX_PACKETS = 2000
 MAX_RULES_PER_PACKET = 300
 EVENTS_PER_READ = 2000
-NEW_TABLE, NEW_CHAIN, NEW_RULE = (tracing.NFT << 8 | number for number in (0, 3, 6))
+NEW_TABLE = tracing.NFT << 8 | 0
+NEW_CHAIN = tracing.NFT << 8 | 3
+NEW_RULE = tracing.NFT << 8 | 6
 CREATE_AND_APPEND = 0xC00
 OWNED = 2
 TUN_TYPE = 0xFFFE
@@ -177,9 +179,8 @@ def _selectors(symptom: Symptom, chain: Point) -> Iterator[bytes]:
     def address(offsets: dict[int, int], number: int) -> bytes:
         return _field(NETWORK_HEADER, offsets[symptom.family], number.to_bytes(ADDRESS_BITS[symptom.family] // 8))
 
-    to_port, from_port = (
-        _field(TRANSPORT_HEADER, at, symptom.port.to_bytes(2)) for at in (PORT_OFFSET, SOURCE_PORT_OFFSET)
-    )
+    to_port = _field(TRANSPORT_HEADER, PORT_OFFSET, symptom.port.to_bytes(2))
+    from_port = _field(TRANSPORT_HEADER, SOURCE_PORT_OFFSET, symptom.port.to_bytes(2))
     to_server = to_port + address(DESTINATION_OFFSET, symptom.destination)
     if chain == "user":
         if symptom.uid is not None:

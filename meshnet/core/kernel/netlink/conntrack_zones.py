@@ -74,9 +74,8 @@ class _Entry:
         tcp = parse_attributes(parse_attributes(attrs.get(ct.PROTOINFO, b"")).get(ct.PROTOINFO_TCP, b""))
         self._tcp_state = int.from_bytes(tcp.get(ct.TCP_STATE, b""))
         self.is_open = self._protocol == ct.UDP or self._tcp_state in ct.OPEN_TCP_STATES
-        original_zone, reply_zone = (
-            int.from_bytes(direction.get(TUPLE_ZONE, attrs.get(ct.ZONE, b""))) for direction in (original, reply)
-        )
+        original_zone = int.from_bytes(original.get(TUPLE_ZONE, attrs.get(ct.ZONE, b"")))
+        reply_zone = int.from_bytes(reply.get(TUPLE_ZONE, attrs.get(ct.ZONE, b"")))
         self.flow = Flow(
             family, self._protocol, self._source[0], self._destination[0], (original_zone, reply_zone), self._source[1]
         )

@@ -72,7 +72,8 @@ def read_interfaces() -> tuple[Interface, ...]:
         info = parse_attributes(attrs.get(LINK_INFO, b""))
         kind = decode_string(info.get(INFO_KIND, b""))
         options = parse_attributes(info.get(INFO_DATA, b"")) if kind == "bridge" else {}
-        master, parent = (names.get(int.from_bytes(attrs.get(key, b""), sys.byteorder), "") for key in (MASTER, LINK))
+        master = names.get(int.from_bytes(attrs.get(MASTER, b""), sys.byteorder), "")
+        parent = names.get(int.from_bytes(attrs.get(LINK, b""), sys.byteorder), "")
         if kind == "veth" or LINK_NAMESPACE in attrs:
             parent = ""
         calls = tuple(family for family, option in BRIDGE_CALLS_IPTABLES.items() if any(options.get(option, b"")))

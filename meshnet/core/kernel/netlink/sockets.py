@@ -400,7 +400,8 @@ def _read_process(pid: int) -> Process:
     with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
         lines = file.read(MAX_STATUS_CHARS).split("\n")
     fields = {name: text for name, _, text in (line.partition(":") for line in lines)}
-    uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))  # the second column is the effective id
+    uid = int(fields["Uid"].split()[1])  # the second column is the effective id
+    gid = int(fields["Gid"].split()[1])
     groups = tuple(int(group) for group in fields["Groups"].split()[:MAX_GROUPS])
     # A long list of groups can push this line past the limit.
     capabilities = int(fields.get("CapEff", "").strip() or "0", 16)

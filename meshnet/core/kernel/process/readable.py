@@ -10,4 +10,5 @@ def await_readable(fds: Iterable[int], seconds: float) -> list[int]:
     poll = select.poll()
     for fd in fds:
         poll.register(fd, select.POLLIN)
-    return [fd for fd, _ in poll.poll(None if seconds == math.inf else max(0, seconds) * 1000)]
+    milliseconds = None if seconds == math.inf else max(0, seconds) * 1000
+    return [fd for fd, _ in poll.poll(milliseconds)]

@@ -176,8 +176,9 @@ class _Parser:
             self._skip_unreached()
             return [verdict]
         if word == "counter" and tokens.peek() != "name":
-            for _ in range(4 if tokens.peek() == "packets" else 0):
-                tokens.next()
+            if tokens.peek() == "packets":
+                for _ in range(4):  # packets N bytes N
+                    tokens.next()
             return []
         if word == "socket" and tokens.consume_all("wildcard", "0"):
             return [HasSocket()]

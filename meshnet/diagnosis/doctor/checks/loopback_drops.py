@@ -56,7 +56,9 @@ def _tailnet_drops(rules: RuleSet) -> Iterator[Finding]:
     """Yield Tailscale's guard. Hiding the client's address from it would also hide it from the host's own bans."""
     for table in rules.tables:
         chain = table.chain("ts-input")
-        for rule in filter(is_guard, chain.rules if chain else ()):
+        if chain is None:
+            continue
+        for rule in filter(is_guard, chain.rules):
             summary = (
                 f"the rule `{printable(rule.display_text, 300)}` in {printable(table.name)} ts-input drops the "
                 "connection to a server on this host if the proxy's client has a tailnet address"

@@ -169,7 +169,8 @@ def _clients(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
 
 
 def _local(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
-    uid, gid = (_owner(survey.system, capture, field) for field in ("uid", "gid"))
+    uid = _owner(survey.system, capture, "uid")
+    gid = _owner(survey.system, capture, "gid")
     for sender in survey.senders:
         if sender.flow.uid == sender.flow.gid == APPLICATION_ID:
             yield FlowClass(replace(sender.flow, uid=uid, gid=gid, port=80), sender.sources, sender.servers, ALL_PORTS)
@@ -274,8 +275,10 @@ def _for_source_nat(survey: Survey) -> Iterator[Answer]:
     """Source NAT shows that the clients that it selects are meant to be routed."""
     system = survey.system
     uplink = survey.system.uplink
+    if not system.is_live or not uplink:
+        return
     hops = (Hop("POSTROUTING", "", "", 0, rule, "", 0) for rule in system.general_rules)
-    for hop in islice(filter(changes_source, hops), MAX_INTERFACES if system.is_live and uplink else 0):
+    for hop in islice(filter(changes_source, hops), MAX_INTERFACES):
         if not (system.is_forwarding or any(match.side == "source" for match in of_kind(conditions(hop), Address))):
             continue
         capture = Capture("share", (hop,))

@@ -120,7 +120,8 @@ class Reviewer:
         )
 
     def _effect(self, change: Change) -> str:
-        old, new = (outcome(self.survey.system, entry).result for entry in (change.before, change.after))
+        old = outcome(self.survey.system, change.before).result
+        new = outcome(self.survey.system, change.after).result
         return f"{old} becomes {new}" if old != new else f"still {new}, but by another path or address"
 
 

@@ -162,7 +162,9 @@ class Publications:
                 is_uplink = link in uplinks and owner in (None, link)  # few clients have a route to another's address
                 for name, client in _clients(system, link):
                     flow = system.inbound_flow(port.transport, client, port.address, port.port, link)
-                    yield Arrival("containers" if link in bridges else name, link if is_uplink else "", flow)
+                    senders = "containers" if link in bridges else name
+                    uplink = link if is_uplink else ""
+                    yield Arrival(senders, uplink, flow)
         server = port.address or system.own_address()
         yield Arrival("local users", "", system.outbound_flow(port.transport, server, port.port))
 

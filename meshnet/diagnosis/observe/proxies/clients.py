@@ -49,10 +49,9 @@ def _json(text: str) -> Any:
 def read_shadowsocks(files: ConfigFiles) -> Iterator[EnvoyListener]:
     paths = option_values(files.argv, "-c")
     config = _json(files.read(paths[-1])) if paths else {}
-    server, server_port, port = (
-        next(iter(option_values(files.argv, option)), config.get(key))
-        for option, key in (("-s", "server"), ("-p", "server_port"), ("-l", "local_port"))
-    )
+    server = next(iter(option_values(files.argv, "-s")), config.get("server"))
+    server_port = next(iter(option_values(files.argv, "-p")), config.get("server_port"))
+    port = next(iter(option_values(files.argv, "-l")), config.get("local_port"))
     has_plugin = "--plugin" in files.argv or "plugin" in config  # another process connects to the server
     relay = "" if has_plugin else f"{server}:{server_port}"
     uses_tproxy = "-T" in files.argv or config.get("tcp_tproxy")

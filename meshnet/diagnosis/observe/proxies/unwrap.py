@@ -46,10 +46,8 @@ def stored_listeners(stored: Stored, sockets: Sequence[ListeningSocket]) -> Iter
 
 def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
     argv = files.argv
-    listens, targets = (
-        tuple(filter(None, map(parse_endpoint, option_values(argv, option))))[:MAX_UPSTREAMS]
-        for option in ("--listen", "--to")
-    )
+    listens = tuple(filter(None, map(parse_endpoint, option_values(argv, "--listen"))))[:MAX_UPSTREAMS]
+    targets = tuple(filter(None, map(parse_endpoint, option_values(argv, "--to"))))[:MAX_UPSTREAMS]
     if not targets or option_values(argv, "--container"):  # a container's addresses aren't this namespace's
         return []
     return [_listener("udp" if "--udp" in argv else "tcp", port, targets) for _, port in listens]

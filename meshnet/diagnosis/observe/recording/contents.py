@@ -69,7 +69,8 @@ def without_hashes(sightings: Sequence[Sighting]) -> list[Sighting]:
     numbers = {0: 0}
 
     def renumber(content: Content) -> Content:
-        digest, gist = (numbers.setdefault(digest, len(numbers)) for digest in (content.digest, content.gist))
+        digest = numbers.setdefault(content.digest, len(numbers))
+        gist = numbers.setdefault(content.gist, len(numbers))
         return replace(content, digest=digest, gist=gist)
 
     return [replace(sighting, contents=tuple(map(renumber, sighting.contents))) for sighting in sightings]

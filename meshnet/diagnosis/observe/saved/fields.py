@@ -134,7 +134,10 @@ def _read_lines(data: object, _: object) -> str:
 
 FLAG = checked("true or false", lambda data: isinstance(data, bool))
 FAMILY = choice(4, 6)
-U8, U16, U32, U64 = (integer(0, (1 << bits) - 1) for bits in (8, 16, 32, 64))
+U8 = integer(0, (1 << 8) - 1)
+U16 = integer(0, (1 << 16) - 1)
+U32 = integer(0, (1 << 32) - 1)
+U64 = integer(0, (1 << 64) - 1)
 NAME = text(1024)  # from the kernel, which allows any character
 MESSAGE = Field(
     lambda data, _: printable(text(10 * MAX_TEXT_LENGTH).read(data, None), MAX_TEXT_LENGTH),

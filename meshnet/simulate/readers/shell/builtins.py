@@ -155,8 +155,10 @@ def _read(call: Call) -> int:
     fields = _split_line(line.removesuffix("\n"), separators, 0 if is_array else len(names))
     if is_array:
         state.assign(names[0], *fields)
-    for name, text in zip(() if is_array else names, [*fields, *[""] * len(names)], strict=False):
-        state.assign(name, text)
+    else:
+        padding = [""] * len(names)
+        for name, text in zip(names, [*fields, *padding], strict=False):
+            state.assign(name, text)
     return to_status(line.endswith("\n"))
 
 
@@ -167,7 +169,8 @@ def _is_plain_line(line: str, flags: list[str]) -> bool:
 def _split_line(line: str, separators: str, limit: int) -> list[str]:
     """Split as ``read`` does: the last of ``limit`` fields takes the rest of the line."""
     blanks = "".join(char for char in separators if char in " \t\n")
-    blank, other = (f"[{re.escape(chars)}\\0]" for chars in (blanks, "".join(set(separators) - set(blanks))))
+    blank = f"[{re.escape(blanks)}\\0]"
+    other = f"[{re.escape(''.join(set(separators) - set(blanks)))}\\0]"
     delimiter = re.compile(f"{blank}*+{other}{blank}*+|{blank}++")
     line = line.strip(blanks)
     fields = delimiter.split(line)
@@ -179,7 +182,8 @@ def _split_line(line: str, separators: str, limit: int) -> list[str]:
 
 def _trap(call: Call) -> int:
     action, *signals = call.arguments[call.arguments[:1] == ["--"] :] or [""]
-    for signal in (word.upper() if word != "0" else "EXIT" for word in signals):
+    for word in signals:
+        signal = "EXIT" if word == "0" else word.upper()
         if signal not in SHELL_TRAPS and not SIGNAL.fullmatch(signal):
             raise RuleSyntaxError(f"unsupported trap: {signal[:40]}")
         if signal in SHELL_TRAPS:
