@@ -151,6 +151,8 @@ state in labels 33-127.
 ## Other limits
 
 - The rules can use {MAX_PROXY_PORTS} different ports for `tproxy`, and as many for `redirect`.
+- When you add the first rule that redirects local UDP, or remove the last, the proxy's open UDP flows may get another
+  source port. That includes `action: proxy`.
 - With `redirect`, most proxies can't learn a datagram's destination, so use `tproxy` for UDP other than DNS.
 - meshnet warns about an entry that an earlier rule hides. That check skips keywords and list files, and stops after
   100 overlapping entries.

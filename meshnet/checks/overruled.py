@@ -56,6 +56,6 @@ def _rival_upstreams(server: str, group: SenderGroup) -> Iterator[str]:
         winner = first.spec or server
         loser = second.spec
         yield (
-            f"{winner} and {loser} both send domains of the same senders to an upstream, and {winner} takes a name "
+            f"{winner} and {loser} both send domains of the same clients to an upstream, and {winner} takes a name "
             "that both list. To choose the order, put the rules in one spec"
         )

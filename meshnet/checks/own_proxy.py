@@ -118,7 +118,7 @@ def _range_in_use(combined: CombinedSpecs, cidr: Cidr) -> Iterator[str]:
     if users := [*(own.link for own in subnets), *devices]:
         yield (
             f"{printable(users[0] or 'a route')} uses addresses in {cidr}, which meshnet gives to names, so "
-            "the selected senders can't reach them. "
+            "the selected clients can't reach them. "
             f"Set names.ipv{family} to a free range, such as {OTHER_RANGES[family]}"
         )
 

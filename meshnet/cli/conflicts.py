@@ -51,7 +51,7 @@ def spec_beside_flags(arguments: Sequence[str]) -> UsageError:
     if not stray:
         message = f"a SPEC cannot be combined with the flags that make one ({printable(arguments[0])})"
         return UsageError(message, hint="put them in the spec")
-    hint = f"{COMMA_HINT}\nrepeat a flag for each sender, as in --from-user alice --from-user bob"
+    hint = f"{COMMA_HINT}\nrepeat a flag for each client, as in --from-user alice --from-user bob"
     return UsageError(f"unexpected argument: {' '.join(stray)}", hint=hint)
 
 

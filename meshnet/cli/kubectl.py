@@ -34,7 +34,9 @@ FLAGS = {
 """kubectl's own flags, which are passed on. Those without a description are left out of the help."""
 
 cluster_options = with_options(
-    click.option("-n", "--namespace", default="", metavar="NAME", help="Namespace.  [default: that of the context]"),
+    click.option(
+        "-n", "--namespace", default="", metavar="NAME", help="Kubernetes namespace.  [default: that of the context]"
+    ),
     *(
         click.option(f"--{name}", *(["-s"] if name == "server" else []), multiple=True, help=text, hidden=not text)
         for name, text in FLAGS.items()
@@ -48,7 +50,7 @@ cluster_options = with_options(
         show_envvar=True,
         help="meshnet's image, for the Jobs.",
     ),
-    click.option("--image-pull-secret", multiple=True, metavar="NAME", help="A secret in the Jobs' namespace."),
+    click.option("--image-pull-secret", multiple=True, metavar="NAME", help="A secret in --job-namespace."),
     click.option(
         "--job-namespace",
         default="kube-system",
@@ -56,7 +58,7 @@ cluster_options = with_options(
         show_default=True,
         show_envvar=True,
         metavar="NAME",
-        help="Namespace for the Jobs. It must allow privileged pods.",
+        help="Kubernetes namespace for the Jobs. It must allow privileged pods.",
     ),
     click.option(
         "--timeout",
@@ -85,7 +87,7 @@ def plugin() -> None:
 
 @plugin.command()
 @click.argument("references", metavar="[POD | TYPE/NAME]...", nargs=-1)
-@click.option("-A", "--all-namespaces", is_flag=True, help="Check the pods of all namespaces.")
+@click.option("-A", "--all-namespaces", is_flag=True, help="Check the pods of all Kubernetes namespaces.")
 @click.option("-l", "--selector", default="", metavar="LABELS", help="Check only the pods with these labels.")
 @click.option("--strict", is_flag=True, help="Exit with code 1 on warnings too, or if anything could not be seen.")
 @click.option("-v", "--verbose", is_flag=True, help="Also show harmless findings, and name every affected pod.")

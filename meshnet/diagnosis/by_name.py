@@ -58,7 +58,7 @@ def route_name(specs: Iterable[tuple[AnySpec, Facts]], flow: Flow, name: str) ->
         if group is not None and group.uses_names:
             return _route_in_group(policy, policy.hosts[server], group, flow, name)
     return NameRoute(
-        NameVerdict(name, "resolved", f"no rule selects this sender by name, so only the address of {name} counts")
+        NameVerdict(name, "resolved", f"no rule selects this client by name, so only the address of {name} counts")
     )
 
 

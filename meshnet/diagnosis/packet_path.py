@@ -21,7 +21,7 @@ RESULT_DESCRIPTIONS = {
     "redirected": "not sent to the proxy",
     "direct": "not intercepted",
     "dropped": "not delivered",
-    "rejected": "the sender gets an error",
+    "rejected": "the client gets an error",
     "undecided": "result unknown",
 }
 BOOKKEEPING = (

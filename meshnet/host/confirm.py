@@ -6,8 +6,7 @@ The record's first line is the decision, which is only written under the namespa
 The previous state is the plan and the specs. The record is in /run/meshnet, and because it holds the one decision, a
 confirmation and a rollback exclude each other. Beside other specs, a rollback compiles the previous specs again.
 
-If the systemd service or a list reload changes another spec in that time, the rollback keeps that change, unless the
-two conflict.
+A rollback keeps what the service or a list reload has meanwhile changed in another spec, unless the two conflict.
 """
 
 import contextlib

@@ -31,7 +31,7 @@ STDIN_NAME = "<stdin>"
 STREAMS = ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
 MAX_FILE_BYTES = 64 * 1024 * 1024
 LONG_LIST_BYTES = 1 << 16
-SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20, "manifest": 16 << 20}
+SMALLER_LIMITS = {"scenario": 4 << 20, "case": 4 << 20, "entry": 4 << 20, "manifest": 16 << 20}
 """By file type. The readers of specs have their own limit."""
 
 

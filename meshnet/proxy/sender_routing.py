@@ -163,7 +163,7 @@ class SenderRouting:
         sender_routes.add_proxy_rule(self._netlink, family, route, bound.mark)
         steered = self._route(bound, destination, transport)
         if (steered.table, steered.device) != (route.table, route.device):
-            raise OSError(f"a policy rule of priority 0 keeps the proxy from the sender's table {route.table}")
+            raise OSError(f"a policy rule of priority 0 keeps the proxy from the client's table {route.table}")
         if family == 4 and steered.source and _has_strict_rp_filter(route.device):
             sender_routes.add_reverse_rule(self._netlink, route.table, steered.source)
         return bound.mark

@@ -315,7 +315,7 @@ class SimulatedNamespace:
             packet.redirected = packet.connection is not None and packet.connection.destination_translated
         if bridge.hairpin and packet.source == packet.destination != destination:
             fix = "run `bridge link set dev PORT hairpin on`"
-            reason = f"DNAT returns it to its sender, but {bridge.name} has no hairpin port; {fix}"
+            reason = f"DNAT returns it to its client, but {bridge.name} has no hairpin port; {fix}"
             if bridge.hairpin == "promiscuous":  # kubelet uses this instead, but it doesn't always work
                 return undecided(packet, f"on a promiscuous bridge: {reason}")
             return dropped(packet, Obstacle(Stop.KERNEL, reason))

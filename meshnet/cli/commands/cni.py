@@ -44,7 +44,7 @@ path_options = with_options(
         type=click.Choice(sorted(PROFILES)),
         default="standard",
         show_default=True,
-        help="Kubernetes distribution. Sets the defaults for --binaries and --networks, unless the container "
+        help="Kubernetes platform. Sets the defaults for --binaries and --networks, unless the container "
         "runtime's configuration has others.",
     ),
     click.option("--binaries", metavar="DIR", help="Directory of CNI plugin binaries on the node."),
@@ -120,7 +120,7 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     try:
         paths = find_paths(**options)
     except NotReady as error:
-        output.print_notes([f"{error}; uninstalling from the profile's directories"])
+        output.print_notes([f"{error}; uninstalling from the platform's directories"])
         paths = profile_paths
     # The plugin may be older than the runtime's present settings.
     installer = Installer(DesiredState(paths, entry={}, former_paths=(profile_paths,)), output.print_log)
@@ -264,7 +264,7 @@ def repair(
     type=click.Choice(sorted(PROFILES)),
     default="standard",
     show_default=True,
-    help="Kubernetes distribution. Selects the CNI directories on the nodes. openshift installs through Multus.",
+    help="Kubernetes platform. Selects the CNI directories on the nodes. openshift installs through Multus.",
 )
 @click.option("--interception", metavar="FILE", help="YAML or JSON file with default spec fields for all pods.")
 @click.option(
@@ -272,7 +272,7 @@ def repair(
     multiple=True,
     default=("kube-system",),
     show_default=True,
-    help="Never intercept pods in this namespace. Can be repeated.",
+    help="Never intercept pods in this Kubernetes namespace. Can be repeated.",
 )
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warn", "error"]), default="info", help="The plugin's log level."

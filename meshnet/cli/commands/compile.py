@@ -59,7 +59,7 @@ def compile_command(
 
     SPEC is a YAML or JSON file, or - for standard input. With --dialect kuma, it is a Kuma transparent-proxy
     configuration file. With --dialect linkerd, pass the linkerd2-proxy-init flags after `--`. See
-    docs/reference/dialects.md for the limits of each translation.
+    docs/reference/dialects.md for how each setting is translated.
 
     The output assumes a namespace with no meshnet rules yet. Standard error says what the spec captures.
 

@@ -48,7 +48,7 @@ from meshnet.host.user_files import read_text
 @click.option(
     "--upstream",
     metavar="ADDRESS:PORT",
-    help="With --conversation, the backend that a front proxy connects to from the client's address.",
+    help="With --conversation, the backend server that a front proxy connects to from the client's address.",
 )
 @click.option("--conversation", is_flag=True, help="Follow a whole connection through the sidecar, including replies.")
 @click.option("--svg", metavar="FILE", help="Also draw the path as an SVG picture in FILE.")
@@ -82,10 +82,10 @@ def explain(
         if rules or rules6:
             raise meshnet.UsageError(
                 "--scenario cannot be combined with --rules or --rules6",
-                hint="omit --rules and --rules6; the scenario file specifies which rules to use",
+                hint="omit --rules and --rules6; the case file specifies which rules to use",
             )
         ignored = {*options, "svg"} - {"conversation", "backend"}
-        reject_with("--scenario", ignored, hint="omit these options; the scenario file describes the host and packets")
+        reject_with("--scenario", ignored, hint="omit these options; the case file describes the host and packets")
         return _explain_scenario(scenario, arguments, output_format)
     if len(arguments) > 1:
         raise meshnet.UsageError(
@@ -106,7 +106,7 @@ def explain(
 
 
 def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str) -> int:
-    """Simulate the test cases in a scenario file, and print the predicted and the measured outcomes.
+    """Simulate the test cases in a case file, and print the predicted and the measured outcomes.
 
     Runs all cases if ``case_names`` is empty. Returns exit code 1 if any prediction is wrong.
     """
@@ -116,7 +116,7 @@ def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str
         text, _ = read_text(f"{directory}{slash}{relative_path}", "rule set", errors="replace")
         return text
 
-    scenario_text, file_name = read_text(file, "scenario")
+    scenario_text, file_name = read_text(file, "case")
     from meshnet.diagnosis.explain.scenario_file import predict_all
 
     predictions = predict_all(scenario_text, file_name, case_names, read_rules)

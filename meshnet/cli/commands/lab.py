@@ -234,7 +234,8 @@ def up(
 ) -> None:
     """Start a client and a pod for SPEC, with an application and a sidecar, and leave them running.
 
-    If SPEC is for a front proxy, a backend or a gateway, the pod plays the proxy's host, and the lab adds the others.
+    If SPEC is for a front proxy, a backend server or a gateway, the pod plays the proxy's host, and the lab adds
+    the others.
 
     This replaces any running lab with the same prefix. Use `lab shell` to enter the lab and `lab down` to stop it.
     """
@@ -259,7 +260,7 @@ def up(
         sidecar = "embedded"
     proxy = sidecar or ("nginx" if is_front_proxy else choose_sidecar(None))
     if is_front_proxy and loaded.routing.reply_via:
-        output.print_notes(["the spec is applied on the backend, with the pod's addresses as the front proxy's"])
+        output.print_notes(["the spec is applied on the backend server, and the pod plays the front proxy"])
     if not isinstance(loaded, HostSpec):
         for warning in known_bug_warnings(loaded, fix="set profile to meshnet in the spec"):
             output.print_log(f"warning: {warning}")

@@ -57,7 +57,7 @@ WATCHER_EVENTS = ("watching", "waiting")
     default=None,
     help="Without --proxy: let the real addresses of allowed names pass in the kernel, with any other site on them.",
 )
-@click.option("--name", metavar="NAME", help="Name of the spec that the flags make.  [default: from the senders]")
+@click.option("--name", metavar="NAME", help="Name of the spec that the flags make.  [default: from the clients]")
 @click.option("--print-spec", "--print", "prints", is_flag=True, help="Print the spec that the flags make, and exit.")
 @log_option("log_path")
 @learn_option
@@ -124,7 +124,7 @@ def _read_flags(
         return None
     senders = {key: options.pop(key) for key in flag_spec.OPTIONS}
     if not any(senders.values()):
-        raise UsageError("no SPEC and no sender", hint="pass a spec, --from-user, --from-interface or --from-container")
+        raise UsageError("no SPEC and no client", hint="pass a spec, --from-user, --from-interface or --from-container")
     url = options.pop("proxy")
     return flag_spec.Flags(
         senders, is_logged=is_logged, proxy=None if url is None else flag_spec.parse_proxy_flag(url), **options

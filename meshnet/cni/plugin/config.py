@@ -176,7 +176,7 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
     _validate_scalars(raw)
     namespaces = raw.get("excludeNamespaces") or []
     if not isinstance(namespaces, list) or not all(isinstance(name, str) for name in namespaces):
-        raise CniError(BAD_CONFIG, "excludeNamespaces must be a list of namespace names")
+        raise CniError(BAD_CONFIG, "excludeNamespaces must be a list of Kubernetes namespace names")
     interception = raw.get("interception")
     kubernetes = raw.get("kubernetes")
     if interception is not None and not isinstance(interception, dict):

@@ -96,7 +96,7 @@ def _rule_problem(
     if not touching:
         return (
             "can never match: no packet has such a source and destination; check that from.cidrs and to share a "
-            "family, and use loopback addresses only with local senders"
+            "family, and use loopback addresses only with local clients"
         )
     takers = name_rules(ordered, _lowest_bit(covering) or touching & earlier, source)
     fix = "narrow proxy" if covering and _first(ordered, covering).origin.startswith("proxy.") else "move it up"

@@ -188,6 +188,6 @@ def _link_to(proxy: Cidr) -> str:
         )
         raise ToolError(
             f"routing.replyVia: {proxy.address} {problem}",
-            hint="use the address that the front proxy has in this backend's subnet",
+            hint="use the address that the front proxy has in this backend server's subnet",
         )
     return route.device

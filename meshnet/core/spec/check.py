@@ -348,7 +348,7 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
         ("outbound.cgroups", spec.outbound.cgroups != "*", "selects processes only by group"),
         ("outbound.originalSource", spec.outbound.original_source, "has no return path for outbound traffic"),
         ("routing.returnPath", spec.routing.return_path, "has no return path without interception"),
-        ("routing.replyVia", bool(spec.routing.reply_via), "has no rules for backends"),
+        ("routing.replyVia", bool(spec.routing.reply_via), "has no rules for backend servers"),
     )
     for path, is_set, reason in unsupported:
         if is_set:

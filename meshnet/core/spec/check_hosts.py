@@ -77,7 +77,7 @@ def check_replies(routing: Routing) -> Iterator[Conflict]:
                 yield Conflict(path, "has no effect without routing.replyVia", hint, ("routing",))
         return
     if not routing.reply_ports:
-        hint = "list the backend's ports in routing.replyPorts, such as [8080]"
+        hint = "list the backend server's ports in routing.replyPorts, such as [8080]"
         yield Conflict("routing.replyVia", "no ports are selected", hint, ("routing",))
     if any(ports.covers(65535) for ports in routing.reply_ports):
         yield Conflict("routing.replyPorts", "the kernel cannot route by port 65535", "end at 65534", ("routing",))

@@ -380,13 +380,13 @@ ROUTING = (
     Field(
         "replyVia",
         ScalarList(ADDRESS, 2),
-        "On a backend: the addresses of a front proxy on the same link, one for each family. Replies are routed "
-        "through it.",
+        "On a backend server: the addresses of a front proxy on the same link, one for each family. Replies are "
+        "routed through it.",
     ),
     Field(
         "replyPorts",
         ScalarList(PORTS, MAX_REPLY_PORTS),
-        "The backend's TCP and UDP ports whose replies go to routing.replyVia.",
+        "The backend server's TCP and UDP ports whose replies go to routing.replyVia.",
     ),
     Field(
         "replyMacs",
@@ -404,8 +404,7 @@ FIELDS = (
     Field(
         "profile",
         SingleValue(PROFILE),
-        "Which rules to generate: meshnet's own, or exactly the rules of istio-iptables. See profiles.md for the "
-        "differences.",
+        "Which rules to generate: meshnet's own, or exactly the rules of istio-iptables.",
     ),
     Field(
         "families",

@@ -210,7 +210,7 @@ def _missing_facts(flow: Flow, trace: Trace, rules: LoadedRules) -> Iterator[str
         elif cgroup_number(match):
             yield "nft shows a number for a cgroup that was deleted, or that it can't see under `ip netns exec`"
     if of_kind(matches, InCgroup) and flow.cgroup is None and trace.hops[-1].hook in ("OUTPUT", "POSTROUTING"):
-        yield "name the sender's cgroup with --cgroup, as `cat /proc/PID/cgroup` shows it"
+        yield "name the client's cgroup with --cgroup, as `cat /proc/PID/cgroup` shows it"
     else:
         yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
 

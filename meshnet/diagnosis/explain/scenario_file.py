@@ -1,4 +1,4 @@
-"""Compare the simulator's predictions with measured outcomes from a JSON scenario file (``explain --scenario``).
+"""Compare the simulator's predictions with measured outcomes from a JSON case file (``explain --scenario``).
 
 Each case in the file has a rule set and a sidecar. Two connections are simulated for it: one from the client, and one
 from inside the pod to the pod's own address, like a readiness check. The second connection is needed to find some
@@ -29,7 +29,7 @@ from meshnet.simulate.walk import SimulatedNamespace
 
 ORIGINAL_DESTINATION = "original destination"
 APPLICATION_PORT = 80
-HINT = "see docs/reference/explain.md for the format of a scenario file"
+HINT = "see docs/reference/explain.md for the format of a case file"
 TOPOLOGY_FORMAT = 'client as "IP", pod as "IP/PREFIX", policy_routing as an ip rule command, and cases as a list'
 CASE_FORMAT = (
     'proxy.dials as "IP:PORT", proxy.bind as "IP" or null, measured as a list, and numeric ids, ports and mark'
@@ -47,7 +47,7 @@ class Measurement:
 class Case:
     """A rule set, the pod that it ran in, and the measured outcomes.
 
-    ``rules`` is a file name relative to the scenario file. ``client`` is the client's IPv4 address.
+    ``rules`` is a file name relative to the case file. ``client`` is the client's IPv4 address.
     """
 
     name: str
@@ -135,7 +135,7 @@ class Predictions:
 def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[[str], str]) -> Predictions:
     """Predict the outcomes of the cases in ``names``, or of all cases if it is empty.
 
-    ``text`` is the content of the scenario file. ``read_file`` returns the content of a rules file, given its name.
+    ``text`` is the content of the case file. ``read_file`` returns the content of a rules file, given its name.
     """
     cases_by_name = {case.name: case for case in parse_cases(text, file)}
     if missing := [name for name in names if name not in cases_by_name]:
@@ -169,7 +169,7 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
 
 
 def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
-    """Parse the cases of a scenario file. Raises UsageError with the location of the first mistake."""
+    """Parse the cases of a case file. Raises UsageError with the location of the first mistake."""
     try:
         document = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -234,5 +234,5 @@ def _parse_case(case: dict[str, Any], client: int, bare: NetworkConfig, routed: 
 def _parse_ipv4(text: str) -> int:
     family, number = parse_address(text)
     if family != 4:
-        raise InvalidValue(f"{text} is not an IPv4 address", "use an IPv4 address; scenarios don't support IPv6")
+        raise InvalidValue(f"{text} is not an IPv4 address", "use an IPv4 address; case files don't support IPv6")
     return number

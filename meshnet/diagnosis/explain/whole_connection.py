@@ -141,9 +141,9 @@ def _notes(system: System, outcome: Answer) -> Iterator[str]:
         yield f"this assumes an application on port {question.flow.port}, where nothing listens now"
     is_plain_server = question.direction == "inbound" and question.listener and not outcome.proxy
     if is_plain_server and system.restored_marks and not system.captures:
-        yield "if this listener is a front proxy, name its backend with --upstream"
+        yield "if this listener is a front proxy, name its backend server with --upstream"
     if question.upstream and not system.is_live and not system.settings.upstream:
-        yield "the backend's address is assumed; name it with --upstream"
+        yield "the backend server's address is assumed; name it with --upstream"
     last = outcome.last
     if outcome.question.direction == "inbound" and last.gateway is not None and last.route_table != MAIN_TABLE:
         yield f"replies go through {format_address(last.family, last.gateway)} (routing table {last.route_table})"

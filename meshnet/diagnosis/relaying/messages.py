@@ -14,7 +14,7 @@ MAX_NAMED_RULES = 5
 NOUNS = {"users": "user", "groups": "group", "cgroups": "cgroup", "macs": "MAC address"}
 VERBS: dict[Effect, str] = {"stops": "is stopped", "reroutes": "is rerouted", "unknown": "may be stopped"}
 REJECT_THE_SAME = "apply another Host spec that rejects the same traffic, with to.files for a long list"
-ROUTE_THE_SAME = "route the sender with an ip rule by uidrange, iif or from, and not by a mark"
+ROUTE_THE_SAME = "route the client with an ip rule by uidrange, iif or from, and not by a mark"
 
 
 def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRule:
@@ -39,7 +39,7 @@ def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRu
 def _remedy(culprit: Culprit, surveys: Sequence[Survey]) -> str:
     if culprit.effect == "reroutes":
         commands = routing_commands(culprit, surveys)
-        text = f"route the sender without a mark: `{'; '.join(commands)}`"
+        text = f"route the client without a mark: `{'; '.join(commands)}`"
         return text if commands and len(text) <= MAX_TEXT else ROUTE_THE_SAME
     rules = spec_rules(culprit, surveys) if culprit.effect == "stops" else []
     text = f"apply another Host spec with `rules: [{', '.join(rules)}]`"

@@ -185,7 +185,7 @@ def _set_groups(groups: Sequence[int]) -> bool:
     except PermissionError as error:
         if groups:
             raise PermissionMissing(
-                "setting the sender's supplementary groups needs CAP_SETGID", hint="run meshnet as root"
+                "setting the client's supplementary groups needs CAP_SETGID", hint="run meshnet as root"
             ) from error
         return False
     return True

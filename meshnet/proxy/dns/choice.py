@@ -26,7 +26,7 @@ ANY_REMOTE = Endpoint("192.0.0.8", DNS_PORT)
 """An address that no host has (RFC 7600), for asking the kernel about the default route."""
 
 ONLY_LOCAL_RESOLVERS = (
-    "this host's resolver would not use the sender's route; add a `direct` rule for the address of its resolver"
+    "this host's resolver would not use the client's route; add a `direct` rule for the address of its resolver"
 )
 
 

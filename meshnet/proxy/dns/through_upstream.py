@@ -3,7 +3,8 @@
 The difference matters, because names go unchecked in the second case. So a name whose own servers are silent must
 never look like it.
 
-If any rule rejects a CIDR, all workers keep failing closed across reloads and restarts, until the host reboots.
+Once the resolver has answered, lookups fail closed. If any rule rejects a CIDR, that lasts across reloads and restarts,
+until the host reboots.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The way from a connection's destination to its onward socket, which is the same for ``up`` and ``run``.
-
-An IPv4 client is relayed over IPv4. An IPv6 client falls back to the name's IPv4 addresses, as it would on its own,
-unless a rule has ``from.cidrs``, because other rules might then apply to the client's IPv4 address.
-"""
+"""The way from a connection's destination to its onward socket, which is the same for ``up`` and ``run``."""
 
 from __future__ import annotations
 

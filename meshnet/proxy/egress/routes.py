@@ -72,6 +72,7 @@ class Router(BaseRouter):
         """Return the addresses that the client itself could have used, the best one first. Raises OSError.
 
         An IPv6 client would fall back to IPv4, but can't, because the proxy has already accepted its connection.
+        The proxy falls back for it, unless a rule has ``from.cidrs`` and so might treat its IPv4 address differently.
         """
         ipv4 = [address for address in addresses if ":" not in address]
         ipv6 = [address for address in addresses if ":" in address]

@@ -1,10 +1,4 @@
-"""Print each new refused destination once, and a summary at the end. A flood fills neither screen nor memory.
-
-``run``, ``up`` and ``watch`` print each refused destination once, with the change that would allow it, and a summary
-when they end. After 50 lines, they print at most one every five seconds. ``sidecar`` and ``unwrap`` print one line for
-each reason every ten seconds. Under ``up`` and ``watch``, names that a search list makes up, such as
-``example.org.corp.example``, appear only in the log and the counters.
-"""
+"""Print each new refused destination once, and a summary at the end. A flood fills neither screen nor memory."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The embedded proxy's UDP listeners, for REDIRECT and TPROXY in both directions.
 
-The application sees a peer's own datagrams arrive from another port than the peer's. Answers to the application's
-datagrams arrive from the port that it sent to. If outbound UDP isn't intercepted, this needs the embedded proxy with
-CAP_NET_RAW.
+If both peers send from fixed ports, the application sees the peer's own datagrams arrive from another port. Answers
+still arrive from the port that it sent to, which needs CAP_NET_RAW unless outbound UDP is intercepted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Turn pasted text into rule sets, and say what the text leaves out.
 
-It removes the log prefixes of kubectl, CRI runtimes, Docker, syslog, Istio and Linkerd, and any other prefix that the
+Log prefixes are removed: those of kubectl, CRI runtimes, Docker, syslog, Istio and Linkerd, and any other that the
 lines of a dump share. The rules can also be inside a Kubernetes manifest or Ansible's output. A dump inside a bare
 ``cat <<EOF`` is read if the text has no other rules and no ``#!`` line. A change such as ``# iptables -F`` may be a
 comment or a command at root's prompt. It is read only if all commands have that prompt, or a dump follows.

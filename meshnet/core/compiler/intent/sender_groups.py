@@ -103,8 +103,8 @@ class SenderGroups:
                 parts = [part for region in parts for part in _split(region, key, key_selectors)]
         if used + len(parts) > limit:
             subject = "`from`" if limit == MAX_REGIONS else "`from` in all specs"
-            problem = f"rules: with action: proxy or domains, {subject} may tell at most {limit} senders apart"
-            raise SpecError(f"{self._spec.name}: {problem}", "list senders with equal rules in one `from`")
+            problem = f"rules: with action: proxy or domains, {subject} may tell at most {limit} clients apart"
+            raise SpecError(f"{self._spec.name}: {problem}", "list clients with equal rules in one `from`")
         return parts
 
     def _free_port(self, keys: frozenset[Key]) -> int:
@@ -119,7 +119,7 @@ class SenderGroups:
                 port = ports.first + (start + step) % count
                 if port not in unwanted:
                     return port
-        problem = f"{self._spec.name}: proxy.ports: each group of senders needs a port, and there are more than {count}"
+        problem = f"{self._spec.name}: proxy.ports: each group of clients needs a port, and there are more than {count}"
         raise SpecError(problem, "use a longer range")
 
 

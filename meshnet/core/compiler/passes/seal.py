@@ -10,9 +10,6 @@ If an older connection has no entry yet, ``core/reconciler/conntrack/first_seal.
 
 The seal fails closed. Its rules are in POSTROUTING, and drop the packets that a connection's client sends.
 
-While a rule redirects local UDP, as ``action: proxy`` does, the datagrams of ``proxy`` have their own conntrack zone.
-When that starts or ends, the proxy's open UDP flows may get another source port.
-
 A closed socket has no owner. Without a conntrack entry, its data is dropped if any user's would be.
 """
 

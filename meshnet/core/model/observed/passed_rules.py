@@ -29,4 +29,4 @@ class PassedRule:
 
 def unchecked(reason: str) -> PassedRule:
     summary = printable(f"cannot check whether relaying bypasses another program's firewall: {reason}", MAX_TEXT)
-    return PassedRule("unknown", summary, "repeat its restrictions for the relayed senders as reject rules in a spec")
+    return PassedRule("unknown", summary, "repeat its restrictions for the relayed clients as reject rules in a spec")

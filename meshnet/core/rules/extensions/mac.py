@@ -38,7 +38,7 @@ class FromMac(Match):
         return f"ether saddr {nft_negation(self.negated)}{self.address}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        unsure = Unsure("the rule depends on the sender's MAC address; pass --src-mac")
+        unsure = Unsure("the rule depends on the client's MAC address; pass --src-mac")
 
         def test(packet: Packet) -> bool | Unsure:
             if packet.source_mac is None or (self.negated and packet.in_interface == "lo"):

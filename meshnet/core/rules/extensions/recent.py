@@ -1,6 +1,6 @@
 """Lists that rules fill with the packets they see: iptables `-m recent`, and nft's dynamic sets and meters.
 
-The simulator counts a list's listed members and the simulated packets. With ``--state ESTABLISHED`` or ``RELATED``, a
+The simulator counts the members in a dump and the simulated packets. With ``--state ESTABLISHED`` or ``RELATED``, a
 lookup is undecided.
 """
 

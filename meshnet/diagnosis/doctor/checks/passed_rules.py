@@ -8,6 +8,6 @@ from meshnet.diagnosis.snapshot import Snapshot
 
 
 def check_passed_rules(snapshot: Snapshot) -> Iterator[Finding]:
-    details = (f"the proxy connects from this host as user {PROXY_ID}, so rules about the sender don't match it",)
+    details = (f"the proxy connects from this host as user {PROXY_ID}, so rules about the client don't match it",)
     for rule in snapshot.passed_rules:
         yield Finding("firewall-passed", None, rule.summary, details, rule.remedy, severity="warning")

@@ -124,7 +124,7 @@ def test_a_port_stays_while_other_rules_change_and_is_never_shared():
     alone, beside = (host(f"rules:\n{text}") for text in (first, "- {from: {users: [8]}, action: proxy}\n" + first))
     assert own_proxy(alone, Facts()).groups()[0].port == own_proxy(beside, Facts()).groups()[1].port
     one_port = replace(alone.proxy, ports=host("proxy: {ports: 62000}").proxy.ports)
-    with pytest.raises(SpecError, match="each group of senders needs a port"):
+    with pytest.raises(SpecError, match="each group of clients needs a port"):
         translate([replace(beside, proxy=one_port)], Facts())
     with pytest.raises(SpecError, match="uses port 62000"):
         translate([replace(alone, name=name, proxy=one_port) for name in "ab"], Facts())
