@@ -61,7 +61,7 @@ def skipped_strays(testbed: ProbeTestbed, strays: Iterable[Probe]) -> list[Skipp
     """Return an entry for the stray segments that can't be sent, if there are any."""
     if all(testbed.routes_stray(stray) for stray in strays):
         return []
-    reason = "stray segments of local senders need the temporary interface; omit --peer"
+    reason = "stray segments of local clients need the temporary interface; omit --peer"
     return [SkippedInterface("", reason, "the seal")]
 
 

@@ -50,7 +50,7 @@ def check_proxy(
     for group in groups_with_rules(policy, server, name):
         arrived = [probe.flow for probe in traced if probe.ok and (probe.spec, probe.port) == (server, group.port)]
         if not arrived:
-            skipped.append(SkippedInterface("", "no probe of its senders got there", f"the proxy on port {group.port}"))
+            skipped.append(SkippedInterface("", "no probe of its clients got there", f"the proxy on port {group.port}"))
         for family in FAMILIES:
             flows = [flow for flow in arrived if flow.family == family]
             if not flows:
