@@ -1,4 +1,8 @@
-# User 1000 reaches the network only through redsocks, which takes TCP over IPv4.
+# User 1000 reaches the network only through redsocks, which takes TCP over IPv4. Run redsocks as another user.
+#
+# Set RES_OPTIONS=use-vc in the user's environment, so that glibc sends DNS over TCP. redsocks's dnstc asks UDP clients to do
+# that, but glibc ignores its reply, and dnstc ignores queries with EDNS or the AD flag.
+# /etc/resolv.conf must name a server on another host, because a local resolver would leak the names.
 apiVersion: meshnet/v1
 kind: Host
 name: one-user

@@ -1,4 +1,8 @@
 # A NAT router sends its clients through v2ray, and their DNS queries through dnsmasq. One device goes direct.
+# Start dnsmasq on the router, and give v2ray.json the same port and mark.
+#
+# `private` doesn't include a delegated IPv6 prefix. To keep your own networks direct, write [private, attached], and install
+# the systemd service, which follows the prefix when it changes.
 apiVersion: meshnet/v1
 kind: Host
 name: router

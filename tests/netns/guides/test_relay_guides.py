@@ -11,7 +11,7 @@ import pytest
 
 from meshnet.core.kernel import links
 from tests.fake_engine import FakeDocker
-from tests.netns.guides.guide_reader import NamespaceReader, Section, headings_with_steps
+from tests.netns.guides.guide_reader import UNIT_FILE, NamespaceReader, Section, headings_with_steps
 from tests.netns.guides.router import LAPTOP, Router, add_container
 from tests.netns.rigging.home import ISP, LOOPBACK, RELAY, SERVER, WAN
 from tests.netns.rigging.pods import GUEST
@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.needs("curl", "dnsmasq", "haproxy", "microsocks", "nsenter", "tinyproxy"),
 ]
 
-GUIDES = ("proxy", "unwrap", "vps")
+GUIDES = ("container-allowlist", "proxy", "unwrap", "vps")
 NO_FRP = "make test-partners runs frp"
 LAB = "sudo meshnet lab run"
 LAB_RUNS_APART = "it takes long, so test_the_lab_scenario_passes runs it"
@@ -113,12 +113,6 @@ def proxy_with_allowed_domains(reader, section, docker):
     assert (reader.fetch("github.com", "agent"), reader.fetch("example.com", "agent")) == (WAN[4], None)
     reader.expect(["add `allow example.com` to agent.policy"])
     section.follow("Check the result")
-    reader.output("mount -t tmpfs tmpfs /var/log")
-    section.follow("Start it at boot")
-    assert (reader.fetch("github.com", "agent"), reader.fetch(SERVER[4], "agent")) == (WAN[4], None)
-    wait_until(lambda: '"allowed": false' in reader.output("cat /var/log/meshnet.json"))
-    section.follow("To undo it")
-    assert reader.fetch("example.com", "agent") == GUEST[4]
 
 
 def proxy_with_a_spec(reader, section, _docker):
@@ -133,15 +127,35 @@ def proxy_with_a_spec(reader, section, _docker):
     assert reader.fetch("www.example.org") == LAPTOP[4]
 
 
-def proxy_at_boot(reader, section, _docker):
-    reader.write_spec(Section("proxy", "Write a spec", reader))
+def proxy_at_boot(reader, section, docker):
+    add_container(reader, docker, "agent")
+    reader.save("agent.policy", "allow github.com:80\n")
+    reader.output("mount -t tmpfs tmpfs /var/log")
     section.follow("Put the spec")
+    reader.write_spec(Section("proxy", "Write a spec", reader))
+    reader.output("cp office.yaml corp.secret /etc/meshnet")
     section.follow("Stop `meshnet up`")
-    install_service(reader)
-    section.follow("Check the result")
+    reader.output(f"meshnet systemd {section.code('--log')} > {UNIT_FILE}")
+    reader.systemctl("enable --now", "")
     assert reader.fetch("www.example.org") == RELAY[4]
-    section.follow("To undo it")
+    assert (reader.fetch("github.com", "agent"), reader.fetch(SERVER[4], "agent")) == (WAN[4], None)
+    wait_until(lambda: '"allowed": false' in reader.output("cat /var/log/meshnet.json"))
+
+    reader.output("rm /etc/meshnet/*.yaml")
+    reader.systemctl("reload", "")
     assert reader.fetch("www.example.org") == LAPTOP[4]
+    assert reader.fetch("example.com", "agent") == GUEST[4]
+
+
+def allowlist_for_a_bridge(reader, section, docker):
+    section.follow("```console")
+    section.skip("docker network create", "it needs Docker, so the test creates the bridge")
+    add_container(reader, docker, "web")
+    resolver = section.code("--network web --dns").split()[-1]
+    reader.save("/etc/resolv.conf", f"nameserver {resolver}\n", "web")
+    assert {reader.fetch(name, "web") for name in ("github.com", "files.pythonhosted.org")} == {WAN[4]}
+    assert {reader.fetch(name, "web") for name in ("example.com", "pythonhosted.org", SERVER[4])} == {None}
+    press_ctrl_c(reader, "meshnet: removed up-br-web")
 
 
 def unwrap_one_port(reader, section, docker):
@@ -252,6 +266,7 @@ def vps_through_tailscale(reader, section, docker):
 
 
 WALKTHROUGHS = {
+    ("container-allowlist", "Allow only some domains"): (Office, allowlist_for_a_bridge),
     ("proxy", "Start it"): (Office, proxy_for_a_lan),
     ("proxy", "Allow only some domains"): (Office, proxy_with_allowed_domains),
     ("proxy", "Write a spec"): (Office, proxy_with_a_spec),

@@ -45,7 +45,7 @@ NOT_RUN = {
         "Add the rule to your firewall's own configuration": "it has no command, and depends on the firewall",
     },
     "explain": dict.fromkeys(
-        ("Read the first line", "starts with `source:`", "Write a first", "If an example connection"),
+        ("Read the first line", "starts with `source:`"),
         "it has no command; the steps around it need no root",
     ),
     "lab": {
@@ -58,7 +58,7 @@ NOT_RUN = {
     "meshnet-init": {
         "global.proxy_init.image": "it needs Kubernetes; make test-cluster has Istio",
         **dict.fromkeys(
-            ("interceptionMode: TPROXY", "Select the meshnet profile", "send a request from another pod"),
+            ("Build and push", "send a request from another pod"),
             "it needs Istio's injector",
         ),
         "name: istio-init": "it needs Istio's injector",
@@ -414,7 +414,8 @@ def test_sidecar(reader):
         measured = {key: entry[key] for key in ("time", "client", "sent", "received", "seconds")}
         assert list(entry.items()) == list((example | measured).items())
         assert shows(entry["client"], [example["client"]])
-        page.run("/metrics")
+        metrics = reader.output(f"ip netns exec client curl -s http://10.99.0.2:15021{page.code('/metrics')}")
+        assert 'meshnet_proxy_connections_total{transport="tcp",direction="inbound"} 1' in metrics
         assert reader.stop(proxy, signal.SIGTERM) == 0
 
         reader.save("pod.yaml", page.text("connectTo: loopback}"))
@@ -546,10 +547,12 @@ def test_explain(reader):
         reader.output(f"iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to-destination {LAPTOP[4]}")
         page.run("Save the rules and the network settings")
         packet = f"--iface wan0 --src {SERVER[4]} --dst {WAN[4]} --dport 80"
-        output = reader.output(f"meshnet explain --rules node.rules --network node.txt {packet}")
+        page.take("Pass the files")
+        output = reader.output(f"meshnet explain {page.code('--rules node.rules')} {packet}")
         assert f"redirected: sent to {LAPTOP[4]} port 80; the packet is forwarded via lan0" in output
 
-        ((command, lines),) = typed_commands(page.take("--to example.org"))
+        command = "meshnet explain --pid 1 --from alice --to example.org:443"
+        lines = ["rejected: rules[1] of up-alice rejects example.org, so the proxy refuses it"]
         with allowing_only_example_com(reader):  # in a new PID namespace, pid 1 is a process of the router
             page.type(f"unshare --pid --fork --mount-proc {command}", lines)
 
@@ -558,7 +561,7 @@ def test_meshnet_init(reader):
     reader.save("/run/bin/meshnet-init", f'#!/bin/sh\nexec {shlex.join(MESHNET_INIT)} "$@"\n')
     reader.output("chmod +x /run/bin/meshnet-init")
     with following("meshnet-init", reader) as page:
-        command = typed_commands(page.take("--print-spec"))[0][0].removesuffix(" --print-spec")
+        command = typed_commands(page.take("meshnet-init -p"))[0][0].removesuffix(" --print-spec")
         page.take("preview the rules")
         assert "ISTIO_INBOUND" in reader.output(f"{command} {page.code('--dry-run')}")
         assert reader.output("iptables-save") == ""

@@ -10,8 +10,9 @@ http { access_log off; client_body_temp_path /dev/shm/a; proxy_temp_path /dev/sh
 uwsgi_temp_path /dev/shm/d; scgi_temp_path /dev/shm/e; BLOCK }"""
 # Sections that are followed apart from the rest of their page, because they need another network or other programs.
 PARTS = {
+    "container-allowlist": ("containers", ["Allow only some domains"]),
     "container-proxy": ("containers", ["Send a container through a proxy"]),
-    "hosts": ("proxy", ["Confine one user", "Select one service", "Confine a user to a VPN"]),
+    "hosts": ("proxy", ["Confine a user to a VPN"]),
     "load-balancer": ("sidecar", ["Behind a load balancer"]),
     "proxies": ("gateway", ["Use another proxy"]),
     "testing": ("python", ["Write tests with pytest", "Tests that talk to other hosts"]),
