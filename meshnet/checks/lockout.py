@@ -172,7 +172,7 @@ def _describe_taken(
         + ("You may not be able to log in again with SSH. " if ssh else "")
         + ("A tunnel on such a port may work until it reconnects, and then stay down. " if tunnels else "")
         + f"Before it, add `{{{senders}to: {{cidrs: [host], ports: {ports}}}, action: direct}}`"
-        + " if its senders may reach these ports"
+        + " if its clients may reach these ports"
     )
 
 
