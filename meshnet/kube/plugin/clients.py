@@ -76,17 +76,17 @@ def _from_pod(pod: Pod, address: str) -> Client:
 
 
 def typical_clients(
-    kubectl: Kubectl, namespace: str, nodes: Iterable[str], endpoints: Collection[str]
+    kubectl: Kubectl, namespace: str, nodes: Iterable[str], endpoints: Collection[str], *, with_istio: bool = False
 ) -> Iterator[Client]:
     """Yield a pod on each node, preferably one outside of any mesh, and a host outside the cluster.
 
-    A node's Istio pod is added, because mutual TLS may give it another result.
+    ``with_istio`` adds one of each node's Istio pods, because mutual TLS may give it another result.
     """
     for node in nodes:
         pods = (to_pod(manifest, {}) for manifest in list_running_pods(kubectl, namespace, f"spec.nodeName={node}"))
         others = [pod for pod in pods if not (pod.is_host_network or pod.idle or set(pod.addresses) & set(endpoints))]
         others.sort(key=lambda pod: (bool(pod.membership.mesh), not pod.name.startswith(f"{namespace}/")))
-        in_istio = [pod for pod in others if pod.membership.mesh == "Istio"]
+        in_istio = [pod for pod in others if with_istio and pod.membership.mesh == "Istio"]
         chosen = {pod.name: pod for pod in others[:1] + in_istio[:1]}
         for pod in chosen.values():
             yield from (_from_pod(pod, address) for address in pod.addresses)

@@ -156,7 +156,8 @@ def read_service(
     _find_dead_ports(service, kubectl)
     if not client:
         addresses = {endpoint.address for endpoint in endpoints}
-        service.clients = list(typical_clients(kubectl, namespace, service.nodes, addresses))
+        is_in_istio = any(pod and pod.membership.mesh.startswith("Istio") for pod in service.backends.values())
+        service.clients = list(typical_clients(kubectl, namespace, service.nodes, addresses, with_istio=is_in_istio))
     service.front_proxies = find_front_proxies(kubectl, namespace, name, ports)
     service.notes += _notes(service)
     return service

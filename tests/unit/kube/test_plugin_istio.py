@@ -77,3 +77,17 @@ def test_only_a_plain_client_must_send_first(plugin):
     assert explain(plugin, "redirect", "sidecar", 9001)["condition"] == ""
     _, findings = doctor(plugin, "redirect")
     assert any(finding["kind"] == "server-first" and "9001" in finding["summary"] for finding in findings)
+
+
+@pytest.mark.parametrize(("target", "meshes"), [("redirect", {"", "Istio"}), ("plain", {""})])
+def test_a_sidecar_client_is_shown_only_for_a_service_in_the_mesh(plugin, target, meshes):
+    cluster = shop("redirect", recording=MESH)
+    server = cluster.objects["pod/redirect"]
+    model = cluster.objects[f"pod/{target}"]
+    server["spec"] = model["spec"] | {"nodeName": "node1"}
+    for key in ("annotations", "labels"):
+        server["metadata"][key] = model["metadata"].get(key, {})
+    for client in ("plain", "sidecar"):
+        cluster.objects[f"pod/{client}"]["spec"]["nodeName"] = "node1"
+    _, out, _ = plugin(cluster, "explain", "svc/redirect", "-n", NAMESPACE, "--port=8080", "-o", "json")
+    assert {path["entrance"]["client"]["mesh"] for path in json.loads(out)["paths"]} == meshes
