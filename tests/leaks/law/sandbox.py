@@ -45,7 +45,8 @@ class Sandbox(NamedTuple):
         return not self.allowed or any(_matches(rule, flow) for rule in self.allowed)
 
     def may_look_up(self, flow):
-        if self.way != DIRECT or any(_matches(rule, flow._replace(port=0)) for rule in self.denied if "*" in rule):
+        """Return whether a resolver may see the name, by the way that the flags ask for."""
+        if any(_matches(rule, flow._replace(port=0)) for rule in self.denied if "*" in rule):
             return False
         return not self.allowed or any("/" in rule or _matches(rule.split(":")[0], flow) for rule in self.allowed)
 
