@@ -69,7 +69,9 @@ def _header_faults(program: str, group: list[Headers]) -> Iterator[Fault]:
     if refusal.is_trusted:
         fix = f"make {peer} send exactly one valid header, of the kind that the proxy expects"
         if latest.transport == "tcp":
-            fix += '. Health checks need one too, or must send nothing, as frpc\'s do with healthCheck.type = "tcp"'
+            fix += ". Health checks need one too, or must send nothing"
+            if program == "unwrap":
+                fix += ". frpc's HTTP checks pass without one, unless they set User-Agent or Accept-Encoding"
     detail = f"the last header that it refused came from {peer}: {refusal.reason}"
     yield Fault("headers-refused", latest.transport, "refuses every header", detail, fix)
 

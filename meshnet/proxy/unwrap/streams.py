@@ -19,8 +19,9 @@ from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.dial import MAX_BIND_ATTEMPTS, DirectConnector, try_connect
 from meshnet.proxy.tcp.open_connections import LIMIT_REACHED, OpenConnections
 from meshnet.proxy.unwrap.addresses import CLIENT_PORTS, UNTRUSTED, Addresses, reported_client
+from meshnet.proxy.unwrap.health_checks import CHECKER, parse_header_or_check
 from meshnet.proxy.unwrap.settings import WILDCARD
-from meshnet.proxy.wire.proxy_header import MAX_V2_BYTES, has_signature, parse_header
+from meshnet.proxy.wire.proxy_header import MAX_V2_BYTES, has_signature
 
 NO_HEADER_IN_TIME = "timed out waiting for the PROXY header"
 NO_REPLY_HINT = "; check that the application has a route to that client, and that no firewall drops it on lo"
@@ -45,7 +46,7 @@ class HeaderAdmitter(ConnectorAdmitter):
             refusal = error.rule
             if is_trusted or _starts_with_header(client_socket):
                 self.ledger.outcomes.refuse_header(client, refusal, is_trusted=is_trusted)
-        if real_client is not None and real_client != client:
+        if real_client not in (None, client, CHECKER):
             self.ledger.outcomes.accept_header(time.monotonic())
         target = self._addresses.target(real_client or client, listener.port)
         connection = Connection("inbound", client, target, client_socket)
@@ -66,7 +67,7 @@ class HeaderAdmitter(ConnectorAdmitter):
     async def open_first_upstream(self, connection: Connection) -> None:
         if connection.upstream is None:
             client = await self._await_header(connection)
-            self.record_header(None if client == connection.client else client)
+            self.record_header(None if client in (connection.client, CHECKER) else client)
             self._open.set_real_client(connection, client)
             connection.destination = self._addresses.target(client, connection.client_socket.getsockname()[1])
             connection.address = connection.destination.host
@@ -75,7 +76,7 @@ class HeaderAdmitter(ConnectorAdmitter):
     async def _await_header(self, connection: Connection) -> Endpoint:
         try:
             try:
-                header = await peek_and_parse(connection.client_socket, parse_header)
+                header = await peek_and_parse(connection.client_socket, parse_header_or_check)
             except TimeoutError:
                 raise NotAllowed(NO_HEADER_IN_TIME) from None
             if header is not None:  # otherwise it closed without sending anything, as a TCP health check does
@@ -103,7 +104,7 @@ def _starts_with_header(sock: socket.socket) -> bool:
 def _read_early_header(sock: socket.socket, sender: Endpoint) -> Endpoint | None:
     """Return the client if the whole header has arrived. Waiting for it takes a task, which is much slower."""
     try:
-        header = parse_header(sock.recv(MAX_V2_BYTES, socket.MSG_PEEK))
+        header = parse_header_or_check(sock.recv(MAX_V2_BYTES, socket.MSG_PEEK))
     except BlockingIOError:
         return None
     if header is None:

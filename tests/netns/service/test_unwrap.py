@@ -74,6 +74,22 @@ def test_tcp_headers(site):
         assert site.talk(site.connect(HOST[4], 2525), v2(HOST[family], 2525), application)[0] == HOST[family]
 
 
+def test_frpcs_http_check_reaches_the_application_but_not_as_a_local_client(site):
+    check = b"GET /up HTTP/1.1\r\nHost: a:2525\r\nUser-Agent: Go-http-client/1.1\r\nAccept-Encoding: gzip\r\n\r\n"
+    site.unwrap(BOTH.format(80))
+    application = site.application(LOOPBACK[4], 80)
+    for listener in LOOPBACK.values():
+        sender = site.connect(listener, 2525)
+        sender.sendall(check)
+        accepted, peer = application.accept()
+        with accepted:
+            assert (peer[0], accepted.recv(999)) == ("248.0.0.1", check)
+            accepted.sendall(b"200")
+            assert sender.recv(9) == b"200"
+    for other in (check.replace(b"GET", b"PUT"), check.replace(b"Go-", b""), check + check):
+        assert is_reset(site.connect(LOOPBACK[4], 2525), other)
+
+
 def test_header_in_pieces_greeting_and_half_close(site):
     proxy, application = site.unwrap(BOTH.format(25)), site.application("::1", 25)
     sender, header = site.connect(HOST[4], 2525), v2(CLIENT[6], 4000)

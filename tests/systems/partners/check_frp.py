@@ -47,6 +47,27 @@ def test_one_port_with_a_health_check_and_a_restart(reader, docker):
     reader.interrupt(signal.SIGINT)
 
 
+def test_an_http_health_check_follows_the_server(reader):
+    def is_public():
+        return bool(reader.output("ss -Hltn sport = 8000", "outside"))
+
+    web_server = "python3 -m http.server --bind 127.0.0.1 8080"
+    headers = '[{name = "X-Token", value = "1"}, {name = "Host", value = "example.org"}]'
+    check = f'healthCheck = {{type = "http", path = "/", intervalSeconds = 1, httpHeaders = {headers}}}\n'
+    server = reader.start_server(web_server, 8080)
+    reader.leave_running("meshnet unwrap --listen 127.0.0.1:2525 --to 127.0.0.1:8080 --trust 127.0.0.1", ["ready"], "")
+    start_frps(reader)
+    start_frpc(reader, [proxy("tcp", 8000, "localPort = 2525") + check])
+    reader.output("meshnet status --strict")
+    reader.stop(server, signal.SIGTERM)
+    wait_until(lambda: not is_public())
+    server = reader.start_server(web_server, 8080)
+    wait_until(is_public)
+    reader.output(f"curl -sSf http://{ISP[4]}:8000/", "laptop")
+    assert LAPTOP[4] in server.log.read_text()
+    reader.interrupt(signal.SIGINT)
+
+
 def test_a_range_of_tcp_and_udp_ports(reader):
     section = Section("unwrap", "A range of ports, across reboots", reader)
     ports = (27015, 27030)
