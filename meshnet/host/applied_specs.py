@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from meshnet.core.compiler.overlap import check_overlaps
 from meshnet.core.compiler.pipeline import compile_specs
 from meshnet.core.kernel import debug
-from meshnet.core.kernel.netfilter import detect, ipsets, nft, packet_log
+from meshnet.core.kernel.netfilter import detect, ipsets, nft, nft_outline, packet_log
 from meshnet.core.kernel.netlink import sender_routes
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE
 from meshnet.core.kernel.process.tasks import run_task
@@ -100,6 +100,7 @@ class Update(Transaction):
         self._use_log_groups(_log_groups(before.rule_ids))
         self.facts = session.facts_of(self.specs)
         session.warn(*(problem for container in self.facts.containers for problem in container.problems))
+        self._avoid_closed_chains()
         if self.new:
             self._avoid_ipsets()
 
@@ -256,6 +257,19 @@ class Update(Transaction):
             session.prefer_backend(self.before.backend, "the stored specs use it")
         elif has_hosts and session.backend != "nftables" and not session.has_iptables_rules and _can_use_nftables():
             session.prefer_backend("nftables", "kind: Host prefers it")
+
+    def _avoid_closed_chains(self) -> None:
+        """Use nftables if iptables-nft can't write to a chain, such as mangle OUTPUT of Tailscale's nftables mode."""
+        if self.session.backend != "iptables-nft" or not self.specs:
+            return
+        closed = nft_outline.chains_closed_to_iptables()
+        if not closed:
+            return
+        entries = compile_specs(self.specs, self.facts).entries
+        chains = [f"{entry.table} {entry.hook}" for entry in entries if (entry.table, entry.hook) in closed]
+        if chains and _can_use_nftables():
+            reason = f"another program has created the chain {chains[0]} with a type that iptables can't use"
+            self.session.replace_backend("nftables", reason)
 
     def _avoid_ipsets(self) -> None:
         """A firewall that is saved with a rule for meshnet's ipset doesn't load at boot, when that set is missing."""

@@ -307,6 +307,12 @@ class Session:
         if self._requested_backend == "auto" and backend != self.backend:
             self._use_backend(backend, reason)
 
+    def replace_backend(self, backend: Backend, reason: str) -> None:
+        """Replace a backend that can't work here, with a warning if the caller has named it."""
+        if self._requested_backend != "auto":
+            self.warn(f"using {backend} instead of {self.backend}, because {reason}")
+        self._use_backend(backend, reason)
+
     @property
     def has_iptables_rules(self) -> bool:
         """Whether meshnet had rules in an iptables backend when the session began."""

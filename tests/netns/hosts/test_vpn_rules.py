@@ -155,9 +155,8 @@ def test_doctor_names_a_udp_proxy_that_cannot_answer_from_low_ports(ends, capabi
 
 def test_a_chain_that_iptables_cannot_use_leads_to_the_nftables_backend(ends):
     sh(ends[0], "nft 'table ip mangle { chain OUTPUT { type filter hook output priority -150; }; }'")
-    with pytest.raises(meshnet.MeshnetError) as caught:
-        meshnet.apply(intercepting("tproxy"), backend="iptables-nft")
-    assert "--backend nftables" in caught.value.hint
-    meshnet.apply(intercepting("tproxy"), backend="nftables")
+    changes = meshnet.apply(intercepting("tproxy"), backend="iptables-nft")
+    assert any("using nftables instead of iptables-nft" in warning for warning in changes.warnings)
+    assert not meshnet.diff(intercepting("tproxy"), backend="iptables-nft").differences
     with listening(PORT) as proxy:
         assert_reaches(proxy, 4)

@@ -39,6 +39,7 @@ COMMIT
 -I OUTPUT -m conntrack --ctstate NEW -m mark ! --mark 0/0xff0000 -j CONNMARK --save-mark --mask 0xff0000
 COMMIT"""
 # If iptables has not created mangle OUTPUT first, tailscaled gives it the type filter.
+TAILSCALE_OUTPUT = "table {ip} mangle {{ chain OUTPUT {{ type filter hook output priority -150; }}; }}"
 TAILSCALE_NFTABLES = """table {ip} filter {{
     chain ts-input {{ iifname lo {ip} saddr {address} accept; iifname {link} accept; udp dport 41641 accept; }}
     chain ts-forward {{
@@ -55,7 +56,6 @@ table {ip} nat {{
 }}
 table {ip} mangle {{
     chain PREROUTING {{ type filter hook prerouting priority -150; }}
-    chain OUTPUT {{ type route hook output priority -150; }}
 }}
 insert rule {ip} filter INPUT jump ts-input
 insert rule {ip} filter FORWARD jump ts-forward
@@ -114,6 +114,7 @@ class Neighbour(NamedTuple):
             case "tailscale":
                 yield from self._load(self.iptables, TAILSCALE_IPTABLES)
             case "tailscale-nftables":
+                yield from (f"{command} 2>/dev/null || true" for command in self._load("nft", TAILSCALE_OUTPUT))
                 yield from self._load("nft", TAILSCALE_NFTABLES)
                 yield f"nft add rule ip filter ts-input iifname != {self.link} ip saddr {TAILNET} drop"
             case "docker":

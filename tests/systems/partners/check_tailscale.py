@@ -99,10 +99,6 @@ def test_a_restricted_user_reaches_magic_dns_and_a_peer(reader, tailnet, backend
         assert reader.shell(f"sudo -u alice curl -sSf http://{SERVER[4]}/").returncode in (7, 56)
 
     command = f"meshnet up --from-user alice --allow example.com,{PEER} --log log.json"
-    if backend == "iptables-nft" and "type filter" in reader.output("nft list chain ip mangle OUTPUT"):
-        # Such a chain doesn't reroute marked packets, and iptables-nft can't add to it.
-        assert "--backend nftables" in reader.output(f"{command} --backend {backend} # exits with 3")
-        return
     reader.leave_running(f"{command} --backend {backend}", ["ready"], "")
     check()
     tailnet.restart()

@@ -16,6 +16,7 @@ from meshnet.core.kernel.netlink.client import (
     parse_attribute_list,
     parse_attributes,
 )
+from meshnet.core.model.hooks import built_in_chain
 
 # From linux/netfilter.h and linux/netfilter/nf_tables.h.
 FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
@@ -84,6 +85,19 @@ def read_outlines() -> tuple[TableOutline, ...]:
         )
         for family, attrs in tables
     )
+
+
+def chains_closed_to_iptables() -> set[tuple[str, str]]:
+    """Return (table, chain) for each built-in chain that nft has created with a type that iptables-nft can't use."""
+    chains = set()
+    for table in read_outlines():
+        if table.family not in ("ip", "ip6"):
+            continue
+        for chain in table.base_chains:
+            usual = built_in_chain(table.name, chain.name)
+            if usual is not None and (usual.kind, usual.hook) != (chain.kind, chain.hook):
+                chains.add((table.name, chain.name))
+    return chains
 
 
 def _parse_chain(family: str, attrs: dict[int, bytes]) -> ChainOutline:
