@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from meshnet.core.kernel import cgroups, early_demux, inotify
 from meshnet.core.kernel.host_facts import has_docker_bridge, routes_by_port, rule_priority, vpn_marks
+from meshnet.core.kernel.link_settings import is_sysctl_enabled
 from meshnet.core.kernel.netfilter import digests
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.attached import read_attached
@@ -48,6 +49,8 @@ class Subject(NamedTuple):
 
 STORE = Subject("files", "the stored specs")
 CONTAINER_LINKS = Subject("network", "the containers' links")
+VALID_MARK_SYSCTL = "net.ipv4.conf.all.src_valid_mark"
+VALID_MARK = Subject("files", f"the sysctl {VALID_MARK_SYSCTL}")
 DOCKER = Subject("files", "Docker")
 DOCKER_PID_FILE = "/run/docker.pid"
 """With live-restore, Docker can start without any change of a link."""
@@ -143,6 +146,7 @@ def _readers(
     if interest.backend != "nftables":
         yield Subject("files", "the ipsets", is_own=True), digests.set_sizes
     yield Subject("files", f"the sysctl {EARLY_DEMUX}", is_own=True), early_demux.is_enabled  # it has no events
+    yield VALID_MARK, partial(is_sysctl_enabled, namespace, VALID_MARK_SYSCTL)
     for family in FAMILIES:
         yield Subject("network", f"the IPv{family} addresses"), partial(_address_kinds, family)
     if interest.follows_networks:

@@ -28,6 +28,8 @@ from meshnet.service.watch.readings import (
     CONTAINER_LINKS,
     DOCKER,
     STORE,
+    VALID_MARK,
+    VALID_MARK_SYSCTL,
     Interest,
     Readings,
     list_subject,
@@ -35,6 +37,7 @@ from meshnet.service.watch.readings import (
     survey,
 )
 from meshnet.service.watch.schedule import MAX_CAUSES
+from meshnet.service.watch.valid_mark import restore_valid_mark
 
 
 @dataclass(slots=True)
@@ -52,6 +55,7 @@ class State:
     list_states: dict[str, object] = field(default_factory=dict)
     containers: tuple[NamedSender, ...] = ()
     unchecked: Unchecked | None = None
+    was_valid_mark_off: bool = False
 
 
 @dataclass(slots=True)
@@ -91,6 +95,7 @@ class Check:
         self._nft_events = nft_events
         self._state = State(last.interest, dict(last.readings), list_states=dict(last.list_states))
         self._state.unchecked = last.unchecked
+        self._state.was_valid_mark_off = last.was_valid_mark_off
         self._outcome = RepairResult(self._state)
         self._lock = NamespaceLock(namespace)
 
@@ -146,6 +151,7 @@ class Check:
                 return False
             with self._session(stored) as session:
                 update = Restore(session, stored, stored.specs)
+                self._restore_sysctl(update)
                 return update.changes().empty and not update.misses_log_reader()
         except MeshnetError:
             return False
@@ -162,6 +168,7 @@ class Check:
             elif update.misses_log_reader():
                 adds_log_rules = True
                 update.repair()
+            self._restore_sysctl(update)
             self._report_warnings(session)
             reloaded = self._reload_lists(session, update)
             self._state.readings[STORE] = store_signature(self._namespace)
@@ -176,6 +183,18 @@ class Check:
             self._outcome.is_repaired = True
             message = f"restored {', '.join(self._state.interest.names)} with {_size(changes)}"
             self._log(Entry("repaired", message, causes, changes.differences))
+
+    def _restore_sysctl(self, update: Restore) -> None:
+        state = self._state
+        is_on = state.readings.get(VALID_MARK)
+        if is_on is False:
+            state.was_valid_mark_off = True
+        try:
+            if is_on and state.was_valid_mark_off and restore_valid_mark(update.combined):
+                state.readings[VALID_MARK] = False
+                self._log(Entry("repaired", f"set {VALID_MARK_SYSCTL} back to 0", ["another program turned it on"]))
+        except ToolError as error:  # /proc/sys is read-only in most containers
+            self._report(Entry("warning", error.message))
 
     def _late_causes(self) -> Iterator[str]:
         """Name each reading that has changed by now. The loop can't see what changes and is repaired in one check."""

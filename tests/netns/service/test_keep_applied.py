@@ -361,6 +361,24 @@ def test_status_names_a_sysctl_that_defeats_the_rules(pod, text, is_defeated):
     assert ("src_valid_mark" in str(meshnet.status(netns=pod.name).unmet)) == is_defeated
 
 
+@pytest.mark.parametrize(
+    ("action", "rp_filter", "at_start", "expected"),
+    [("tproxy", 2, 0, "0"), ("tproxy", 1, 0, "1"), ("tproxy", 2, 1, "1"), ("redirect", 2, 0, "1")],
+)
+def test_a_sysctl_is_put_back_only_if_that_is_needed_and_harmless(pod, start, action, rp_filter, at_start, expected):
+    key = "net.ipv4.conf.all.src_valid_mark"
+    sh(pod.pod, f"sysctl -qw net.ipv4.conf.all.rp_filter={rp_filter} {key}={at_start}")
+    meshnet.apply(host(f"rules: [{{from: {{interfaces: [eth0]}}, action: {action}, port: 15001}}]"), netns=pod.name)
+    watch = start()
+    sh(pod.pod, f"sysctl -qw {key}=1")
+    if expected == "0":
+        watch.expect("repaired", "back to 0")
+    sh(pod.pod, "nft flush ruleset")
+    watch.expect("repaired", "restored")
+    with NamespaceLock(pod.pod):  # the check has ended
+        assert sh(pod.pod, f"sysctl -n {key}").strip() == expected
+
+
 def test_folder_before_a_service_exists(pod, tmp_path):
     text = "apiVersion: meshnet/v1\nkind: Interception\ninbound: {mode: none}\noutbound: {cgroups: [no/such]}\n"
     (tmp_path / "service.yaml").write_text(text)
