@@ -11,15 +11,13 @@ import errno
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import partial
+from typing import NamedTuple
 
-from meshnet.checks.loopback_drops import guard_warnings
 from meshnet.core.kernel import libc
 from meshnet.core.kernel.engines import container_pid
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netns import Namespace, NamespaceRef, namespace_ref, open_namespace
-from meshnet.core.kernel.process.readable import await_readable
-from meshnet.core.model.errors import MeshnetError, NamespaceError, UsageError
+from meshnet.core.model.errors import MeshnetError, UsageError
 from meshnet.core.model.ranges import merge_ranges
 from meshnet.core.reconciler.session import BackendOption
 from meshnet.host.locks import is_locked
@@ -37,10 +35,10 @@ from meshnet.service.goal import Goal
 from meshnet.service.supervisor.listeners import ListenerSet
 from meshnet.service.supervisor.service import NotYet, Service
 from meshnet.service.supervisor.services import Supervisor as Supervisor
+from meshnet.service.supervisor.slow_step import SlowStep
 from meshnet.service.supervisor.unwrap_rules import Rules, spec_name
 from meshnet.service.supervisor.unwrap_sessions import carried_over, fill_sessions
 from meshnet.service.supervisor.unwrap_warnings import target_warnings
-from meshnet.service.watch.forked_job import Failed, ForkRunner, run_apart
 from meshnet.service.watch.readings import is_gone
 
 REPAIR_RETRY_SECONDS = 10.0
@@ -57,6 +55,13 @@ class Place:
     listeners: NamespaceRef
     application: NamespaceRef | None
     container: str = ""
+
+
+class _ReturnPath(NamedTuple):
+    """The rules in the application's namespace. ``stack`` closes both."""
+
+    rules: Rules
+    stack: contextlib.ExitStack
 
 
 class UnwrapService(Service):
@@ -88,13 +93,17 @@ class UnwrapService(Service):
         self._listeners = ListenerSet(self._listen)
         self._is_listening = False
         self._has_other_ports = False
-        self._is_serving = False
         self._lost_addresses: list[str] = []
         self._addresses_due = 0.0
         self._listening = contextlib.ExitStack()
-        self._serving = contextlib.ExitStack()
+        self._note = contextlib.ExitStack()
+        self._path: _ReturnPath | None = None
+        self._next_path: _ReturnPath | None = None
+        self._old_paths: list[_ReturnPath] = []
+        self._targets = unwrap.targets
+        self._removals = Goal(None, self._clock, REPAIR_RETRY_SECONDS)
         self._repairs = Goal(None, self._clock, REPAIR_RETRY_SECONDS)
-        self._engine = ForkRunner()
+        self._engine: SlowStep[NamespaceRef] = SlowStep()
 
     def use(self, unwrap: Unwrap) -> None:
         """Change to other settings of the same transport, from the next ``step`` on.
@@ -113,8 +122,15 @@ class UnwrapService(Service):
         if not implied_before.issuperset(_implied_endpoints(self._unwrap)):
             self._has_other_ports = True
 
+    def step(self, *, needs_resources: bool = False, may_wait: bool = False) -> None:
+        super().step(needs_resources=needs_resources, may_wait=may_wait)
+        self._remove_old_paths()
+        if self._old_paths and self._removals.is_met:
+            self.is_deferred = True
+
     def start(self) -> Workers:
-        if self._is_outdated or not self._is_listening:
+        needs_listeners = self._is_outdated or not self._is_listening
+        if needs_listeners and self._next_path is None:
             self._open_listeners()
         try:
             return self._serve(self._find_application())
@@ -141,6 +157,8 @@ class UnwrapService(Service):
         problems += (f"it listens on {host}, which this host no longer has" for host in self._lost_addresses)
         if self._repairs.problem:
             problems.append(f"cannot restore the rules: {self._repairs.problem}")
+        if self._removals.problem:
+            problems.append(f"cannot remove its earlier rules: {self._removals.problem}")
         return problems
 
     def before_restart(self) -> None:
@@ -154,12 +172,17 @@ class UnwrapService(Service):
         self._is_listening = False
 
     def can_release(self) -> bool:
-        return not (self._is_serving and is_locked(self._namespace))
+        self._give_up_paths()
+        self._remove_old_paths()
+        return not self._old_paths or not self._removals.is_met  # ``release`` tries once more, and reports the error
 
     def release(self) -> None:
         self.close_listeners()
         self._engine.close()
-        with self._serving:
+        self._give_up_paths()
+        with contextlib.ExitStack() as stack:
+            while self._old_paths:
+                stack.enter_context(self._old_paths.pop().stack)
             self._listening.close()
 
     @property
@@ -172,18 +195,12 @@ class UnwrapService(Service):
 
     def _find_application(self) -> NamespaceRef:
         """Return the application's namespace. Raises NotYet while the container engine is being asked."""
-        if self._application is None and not self._engine.is_busy:
-            self._engine.start(lambda: namespace_ref(pid=container_pid(self._place.container)), self._on_container)
-        if self._may_wait or await_readable(self._engine.readers(), 0):
-            self._engine.finish()
         if self._application is None:
-            raise NotYet
+            name = self._place.container
+            self._application = self._engine.result(
+                lambda: namespace_ref(pid=container_pid(name)), may_wait=self._may_wait
+            )
         return self._application
-
-    def _on_container(self, result: NamespaceRef | Failed) -> None:
-        if isinstance(result, Failed):
-            raise NamespaceError(result.message)
-        self._application = result
 
     def _lose_application(self) -> None:
         self._set_accepting(accepts=False)
@@ -195,18 +212,36 @@ class UnwrapService(Service):
         self.is_finished = not self._place.container
         self._lose_application()
         self.stop_workers()
-        self._is_serving = False
-        self._serving.close()
+        self._give_up_paths()
+
+    def _give_up_paths(self) -> None:
+        self._note.close()
+        self._old_paths += filter(None, (self._path, self._next_path))
+        self._path = None
+        self._next_path = None
+
+    def _remove_old_paths(self) -> None:
+        if self._removals.is_retry and not self._removals.is_due:
+            return
+        try:
+            while self._old_paths:
+                self._old_paths[0].rules.remove()
+                self._old_paths.pop(0).stack.close()
+        except NotYet:
+            return
+        except MeshnetError as error:
+            self._removals.fail(None, error.message)
+        else:
+            self._removals.succeed(None)
 
     def _repair_rules(self) -> None:
-        if not self._rules.needs_repair():
+        if self._path is None or not self._path.rules.needs_repair():
             self._repairs.succeed(None)
             return
         if self._repairs.is_retry and not self._repairs.is_due:
             return
-        self._require_unlocked(self._namespace)
         try:
-            self._rules.repair()
+            self._path.rules.repair()
         except MeshnetError as error:
             self._repairs.fail(None, error.message)
         else:
@@ -266,24 +301,39 @@ class UnwrapService(Service):
                 with contextlib.suppress(OSError):  # it has already stopped, or is closed
                     listener.shutdown(socket.SHUT_RD)
 
-    def _serve(self, ref: NamespaceRef) -> Workers:
+    def _prepare_path(self, ref: NamespaceRef) -> None:
+        """Check the targets, and set ``_next_path`` unless the present rules fit."""
         with contextlib.ExitStack() as stack:
             namespace = stack.enter_context(open_namespace(ref))
             self._require_unlocked(namespace)
-            unwrap = self._fit_to(namespace)
+            self._targets = self._targets_in(namespace)
             self._set_accepting(accepts=True)
-            self._rules = stack.enter_context(Rules(namespace, self.name, self._backend, self._log))
-            for warning in run_apart(partial(guard_warnings, namespace)):  # keeps workers small
-                self._log(f"warning: {warning}")
-            # The earlier rules go only now, so that open connections never lack them.
-            earlier = self._serving
-            self._serving = stack.pop_all()
-        self._namespace = namespace
-        self._is_serving = True
+            if self._path is None or not self._path.rules.serves(namespace, self.name):
+                rules = Rules(namespace, self.name, self._backend, self._log, may_wait=self._may_wait)
+                stack.enter_context(rules)
+                self._next_path = _ReturnPath(rules, stack.pop_all())
+
+    def _switch_to(self, path: _ReturnPath) -> None:
+        """Apply the next rules. The earlier ones go only afterwards, so that open connections never lack them."""
         try:
-            earlier.close()
-        finally:
-            self._serving.enter_context(self._noted(namespace))
+            path.rules.apply()
+        except MeshnetError:
+            self._next_path = None
+            path.stack.close()
+            raise
+        self._next_path = None
+        self._give_up_paths()
+        self._path = path
+        self._namespace = path.rules.namespace
+        self._note.enter_context(self._noted(self._namespace))
+
+    def _serve(self, ref: NamespaceRef) -> Workers:
+        if self._next_path is None:
+            self._prepare_path(ref)
+        if self._next_path is not None:
+            self._switch_to(self._next_path)
+        namespace = self._namespace
+        unwrap = replace(self._unwrap, targets=self._targets)
         self._announce(unwrap)
         worker = Worker(unwrap, self.name, self._listeners.sockets, self._outlet, self._sessions)
         self._worker = worker
@@ -307,8 +357,8 @@ class UnwrapService(Service):
         with open_namespace(self._place.listeners) as host:
             return noted(identify(host), note)
 
-    def _fit_to(self, namespace: Namespace) -> Unwrap:
-        """Return the settings without the targets that the namespace can't reach. Raises UsageError for a loop."""
+    def _targets_in(self, namespace: Namespace) -> tuple[Endpoint, ...]:
+        """Return the targets, without those that the namespace can't reach. Raises UsageError for a loop."""
         shares_namespace = (namespace.device, namespace.inode) == (self._outer.device, self._outer.inode)
         bound = {listener.getsockname()[:2] for listener in self._listeners.sockets} if shares_namespace else set()
         with namespace.entered():
@@ -317,7 +367,7 @@ class UnwrapService(Service):
         examples = [target._replace(port=self._unwrap.target_port(target, first_port)) for target in targets]
         for warning in target_warnings(namespace, self._unwrap.transport, examples):
             self._log(f"warning: {warning}")
-        return replace(self._unwrap, targets=tuple(targets) or self._unwrap.targets)
+        return tuple(targets) or self._unwrap.targets
 
     def _check_target(self, ref: NamespaceRef, target: Endpoint, bound: set[tuple[str, int]]) -> bool:
         """Return whether the current namespace can reach a target. Raises UsageError if it is one of ``bound``."""
