@@ -1,7 +1,7 @@
 """Tell ``status`` what the running supervisors were asked for, and have not put in force.
 
-Each supervisor keeps a file, which counts only while it is locked. A folder of specs has a file of its own, because
-``systemctl reload`` applies the folder in another process, which leaves its failures there for the service to retry.
+Each supervisor keeps a file, which counts only while it is locked. A unit's folder or spec has its own file, because
+``systemctl reload`` applies it in another process, which leaves its failures there for the service to retry.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ import fcntl
 import hashlib
 import json
 import os
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import BinaryIO
 
 from meshnet.core.kernel import debug
-from meshnet.core.kernel.netns import Namespace
+from meshnet.core.kernel.netns import Namespace, open_namespace
+from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.host import store
 
 RESERVED_BYTES = 4096
@@ -25,6 +27,7 @@ RESERVED_BYTES = 4096
 MAX_BYTES = 1 << 20
 READ_ATTEMPTS = 3
 FOLDER_SUFFIX = ".folder"
+RELOAD_FAILED = "the last reload failed: "
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class Backlog:
 
 
 class BacklogFile:
-    """The file of this supervisor, or of a ``folder``. Without a writable /run, the backlog stays in memory."""
+    """The file of this supervisor, or of a unit's ``folder`` or spec. Without a writable /run, it stays in memory."""
 
     def __init__(self, namespace: Namespace, folder: Path | None = None) -> None:
         name = _folder_name(folder) if folder else os.urandom(4).hex()
@@ -97,11 +100,27 @@ class BacklogFile:
 
 
 def hand_over(namespace: Namespace, folder: Path, backlog: Backlog) -> None:
-    """Give the result of a reload to the service that watches the folder, if there is one."""
+    """Give the result of a reload to the service that watches the folder or spec, if there is one."""
     path = store.DIRECTORY.with_name(_prefix(namespace) + _folder_name(folder))
     if store.is_private(path.parent):
         with debug.suppress(OSError), _open(path, os.O_RDWR) as file:
             _write(file, backlog)
+
+
+@contextlib.contextmanager
+def as_reload(spec_path: Path) -> Iterator[None]:
+    """Tell the unit that runs this spec in the current namespace, if any, whether the block has applied it."""
+
+    def report(*unmet: Unmet) -> None:
+        with debug.suppress(MeshnetError, OSError, ValueError), open_namespace() as namespace:
+            hand_over(namespace, spec_path, Backlog(unmet))
+
+    try:
+        yield
+    except (MeshnetError, OSError) as error:
+        report(Unmet(spec_path.name, RELOAD_FAILED + describe_error(error)))
+        raise
+    report()
 
 
 def read_unmet(namespace: Namespace) -> list[Unmet]:

@@ -78,8 +78,9 @@ def open_listeners(settings: Settings, inherited: Mapping[Binding, socket.socket
     listeners: list[Listener] = []
     try:
         for binding in tcp_bindings(settings):
-            sock = inherited[binding] if inherited else open_tcp_listener(settings, binding)
-            listeners.append(Listener(binding.direction, binding.port, sock))
+            sock = inherited.get(binding) if inherited else open_tcp_listener(settings, binding)
+            if sock is not None:  # otherwise the supervisor is still waiting for its port
+                listeners.append(Listener(binding.direction, binding.port, sock))
     except OSError:
         close_all(listeners)
         raise

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from meshnet.host.backlog import Unmet
+from meshnet.host.backlog import RELOAD_FAILED, Unmet
 from meshnet.service.goal import Clock, Goal
 from meshnet.service.task import Task
 from meshnet.service.watch import list_files
@@ -83,7 +83,7 @@ class Reloads(Task, abc.ABC, Generic[T]):
     def unmet(self) -> list[Unmet]:
         if not self._goal.problem:
             return []
-        return [Unmet(name, f"the last reload failed: {self._goal.problem}") for name in self._names]
+        return [Unmet(name, RELOAD_FAILED + self._goal.problem) for name in self._names]
 
     def close(self) -> None:
         self._runner.close()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import click
@@ -25,6 +27,7 @@ from meshnet.cli.options import (
 from meshnet.core.kernel.netns import ContainerPid
 from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.core.model.layout import paragraph
+from meshnet.host.backlog import as_reload
 from meshnet.host.change_results import Changes
 
 dry_run_options = with_options(
@@ -72,7 +75,10 @@ def apply(
       meshnet apply - --container web < pod.yaml
       meshnet apply host.yaml --confirm-within 60
     """
-    changes = meshnet.apply(spec, **options, dry_run=dry_run, confirm_within=confirm_within)
+    is_elsewhere = options["netns"] is not None or options["pid"] is not None
+    may_be_reload = not (dry_run or confirm_within or is_elsewhere)
+    with as_reload(Path(spec)) if may_be_reload else contextlib.nullcontext():
+        changes = meshnet.apply(spec, **options, dry_run=dry_run, confirm_within=confirm_within)
     if dry_run:
         return _print_dry_run(changes, output_format, "apply", verbose=verbose)
     source = "the spec" if spec == "-" else spec

@@ -25,6 +25,7 @@ from meshnet.core.model.errors import EXIT_OK, MeshnetError, UsageError
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec import Spec
 from meshnet.core.reconciler.session import BackendOption
+from meshnet.host.backlog import as_reload
 from meshnet.host.locks import has_supervisor
 from meshnet.host.user_files import as_spec
 from meshnet.service.sandboxing import SANDBOXING
@@ -88,6 +89,9 @@ def systemd(
         raise UsageError(
             "the unit reads the spec at every boot", hint="save it in a file, such as /etc/meshnet/host.yaml"
         )
+    if watches is False:
+        with as_reload(path):
+            return _run(as_spec(spec), path, backend, output_format, log_path, watches=False)
     loaded_spec = as_spec(spec)
     if in_unit:
         return _run(loaded_spec, path, backend, output_format, log_path, watches=watches)

@@ -34,7 +34,7 @@ CONFINED = "check whether a user namespace, seccomp, AppArmor or SELinux confine
 class Sidecar:
     """One process of the embedded sidecar.
 
-    Drops the process's privileges, and opens the listeners that it has not ``inherited``. Raises OSError.
+    Drops the process's privileges, and opens the listeners unless it has ``inherited`` some. Raises OSError.
     """
 
     def __init__(

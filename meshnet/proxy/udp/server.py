@@ -78,9 +78,9 @@ class UdpProxy:
                     self.raw[family] = stack.enter_context(sockets.create_raw_socket(family, settings.outbound_mark))
         for direction, bindings in groupby(udp_bindings(settings), lambda binding: binding.direction):
             listeners = (
-                inherited[binding] if inherited else open_udp_listener(settings, binding) for binding in bindings
+                inherited.get(binding) if inherited else open_udp_listener(settings, binding) for binding in bindings
             )
-            opened = [stack.enter_context(listener) for listener in listeners]
+            opened = [stack.enter_context(listener) for listener in listeners if listener is not None]
             self._relays[InterceptedRelay(self, direction, report)] = opened
 
     async def serve(self) -> None:

@@ -73,7 +73,8 @@ class SidecarService(Service):
         take_ports(all_ports(self._settings))
         self._listeners.want(bindings)
         self._listeners.open_missing(awaits_predecessor=self._may_wait)
-        self._listeners.require_all()
+        if not self._is_patient or not self._listeners.by_key:
+            self._listeners.require_all()
         fds = [file.fileno() for file in (*self._listeners.sockets, self._writer) if file]
         return Workers(1, lambda _: start_worker(self._namespace, fds, self._work))
 
@@ -83,12 +84,11 @@ class SidecarService(Service):
         systemd.notify_ready()
 
     def use(self, settings: Settings) -> None:
-        """Replace the worker if the settings differ. If a new port is taken, raise and change nothing."""
+        """Replace the worker if the settings differ. A port that is taken is retried on its own."""
         settings = fit_limits(settings, self._resources)
         if settings == self._settings:
             return
         added = self._open_new_ports(settings)
-        self.send(RETIRE)
         self.retire_workers()
         has_same_owner = (settings.uid, settings.gid) == (self._settings.uid, self._settings.gid)
         if not has_same_owner:
@@ -97,7 +97,10 @@ class SidecarService(Service):
         self.step()
 
     def _open_new_ports(self, settings: Settings) -> list[Binding]:
-        """Open and return the listeners on ports that the running worker doesn't hold, or raise and open none."""
+        """Open and return the listeners on ports that the running worker doesn't hold.
+
+        If a listener would move to a port that is taken, raise and open none, because the rules still use the old one.
+        """
         bindings = _bindings(settings)
         require_files(len(bindings))
         current = list(self._listeners.by_key)
@@ -106,6 +109,8 @@ class SidecarService(Service):
         self._newest_settings = settings
         self._listeners.want([*current, *added])
         self._listeners.open_missing()
+        if own_ports <= {binding.port_key for binding in bindings}:
+            return added
         try:
             self._listeners.require_all()
         except MeshnetError:
@@ -118,7 +123,16 @@ class SidecarService(Service):
         if self.workers is not None:
             self.workers.send(command)
 
+    def retire_workers(self) -> None:
+        self.send(RETIRE)
+        super().retire_workers()
+
+    def problems(self) -> list[str]:
+        return [*super().problems(), *(error.message for error in self._listeners.errors.values())]
+
     def maintain(self) -> None:
+        if self._listeners.open_missing():
+            self.retire_workers()  # a worker gets its listeners when it starts
         if self._holder is not None:
             own_pids = {os.getpid(), *(pid for workers in self.all_workers for pid in workers.pids)}
             self._holder = find_holder(self._holder, own_pids)

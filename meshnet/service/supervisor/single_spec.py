@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from pathlib import Path
 
 from meshnet.core.kernel import systemd
-from meshnet.core.kernel.netns import CURRENT_NAMESPACE, open_namespace
+from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace, open_namespace
 from meshnet.core.model.errors import BusyError, ToolError
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.reconciler.session import BackendOption, Session
+from meshnet.host import confirm
+from meshnet.host.backlog import RELOAD_FAILED, Backlog, BacklogFile, Unmet
 from meshnet.host.change_results import Changes
 from meshnet.host.reapply import Apply
 from meshnet.host.user_files import as_spec
@@ -62,7 +65,7 @@ def keep_applied(
         with contextlib.suppress(BusyError, OSError):
             proxies.hold(name)
         watcher = Watcher(namespace, log, None, apply, waits=True)
-        spec_file = _SpecFile(name, path, change, log)
+        spec_file = _SpecFile(namespace, name, path, change, log)
         with KernelRefusals(namespace, supervisor.events, [name]) as refusals:
             if supervisor.events.reads_refusals:
                 spec_file.reload()  # another unit may be the watcher, and wouldn't notice the new reader
@@ -70,20 +73,50 @@ def keep_applied(
 
 
 class _SpecFile(Reloads[None]):
-    """Applies the unit's file again on SIGHUP."""
+    """Applies the unit's file again on SIGHUP, and retries a ``systemctl reload`` that failed in another process."""
 
-    def __init__(self, name: str, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
+    def __init__(self, namespace: Namespace, name: str, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
         super().__init__([name], [path], ForkRunner())
+        self._namespace = namespace
         self._path = path
         self._change = change
         self._log = log
+        self._file = BacklogFile(namespace, Path(path))
+        self._backlog = Backlog()
 
     def start(self) -> None:
+        self._file.write(self._backlog)
         self.step()
         self._runner.finish()
 
+    def step(self) -> None:
+        backlog = self._file.read()
+        if backlog != self._backlog:
+            self._adopt(backlog)
+        super().step()
+        self._backlog = Backlog(tuple(super().unmet()))
+        self._file.write(self._backlog)
+
+    def unmet(self) -> list[Unmet]:
+        """Return nothing, because ``status`` reads the spec's own backlog, which a successful reload clears at once."""
+        return []
+
+    def close(self) -> None:
+        super().close()
+        self._file.close()
+
     def attempt(self) -> None:
+        if self._goal.is_retry:  # a rollback would undo the change, and nothing would be owed any more
+            confirm.require_none(self._namespace)
         self._change(as_spec(self._path))
+
+    def _adopt(self, backlog: Backlog) -> None:
+        """Take over the result of a reload by another process. It doesn't answer a SIGHUP that is still waiting."""
+        if backlog.unmet:
+            self.reload()
+            self._goal.fail(self._goal.wanted, backlog.unmet[0].problem.removeprefix(RELOAD_FAILED))
+        elif self._goal.is_retry:
+            self._goal.succeed(self._goal.wanted)
 
     def log_failure(self, failure: Failed, /) -> None:
         self._log(failed_reload(failure))

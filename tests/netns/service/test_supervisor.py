@@ -311,6 +311,43 @@ rules:
     assert status_of(*workers_of(sidecar.process))["Uid"].split() == [str(user)] * 4
 
 
+def test_a_taken_port_fails_only_its_own_listener_of_a_sidecar(office):
+    head = "proxy: {users: [1337]}\nrules:\n"
+    rule = "- {from: {interfaces: [br-lan]}, %s, action: tproxy, port: %d}\n"
+    first = rule % ("to: {ports: [8443]}", 12000)
+    spec = office.spec(head + first)
+    sidecar = egress.Up(office, module_command("meshnet", "sidecar", str(spec)))
+    office.stack.callback(sidecar.stop, signal.SIGKILL)
+    sidecar.expect("ready\n")
+    occupants = [listen(office, office.router, "::1", 12345, kind) for kind in (TCP, UDP)]
+    office.spec(head + first + rule % ("transport: all", 12345))
+    sidecar.process.send_signal(signal.SIGHUP)
+    sidecar.expect("reloaded the spec")
+    assert office.meshnet("apply", str(spec)).code == 0
+    stream = from_lan(office, SERVER[4])
+    assert {office.fetch(SERVER[4], kind=kind) for kind in (TCP, UDP)} == {WAN[4]}
+    assert office.meshnet("status", "--strict").code == 1
+    for occupant in occupants:
+        occupant.close()
+    wait_until(lambda: office.meshnet("status", "--strict").code == 0)
+    assert {office.fetch(SERVER[6], kind=kind) for kind in (TCP, UDP)} == {WAN[6]}
+    stream.check()
+
+
+@pytest.mark.parametrize("reload", [("apply",), ("systemd", "--run", "--no-watch")])
+def test_a_failed_reload_of_a_unit_is_shown_and_retried(office, reload):
+    spec = office.spec("rules: [{from: {users: [4242]}, action: reject}]")
+    unit = office.up("--run", spec, "--watch", command="systemd")
+    office.spec("rules: [")
+    assert office.meshnet("apply", "--dry-run", str(spec)).code == 2
+    assert office.meshnet("status", "--strict").code == 0
+    assert office.meshnet(*reload, str(spec)).code == 2
+    assert office.meshnet("status", "--strict").code == 1
+    office.spec("rules: [{from: {users: [4243]}, action: reject}]")
+    wait_until(lambda: office.meshnet("status", "--strict").code == 0, process=unit.process)
+    assert "skuid 4243" in sh(office.router, "nft list ruleset")
+
+
 def test_up_resets_a_connection_from_before_its_start(office):
     tracking = "add table inet own; add chain inet own f { type filter hook forward priority 0; }"
     sh(office.router, f"nft '{tracking}; add rule inet own f ct state new counter'")
