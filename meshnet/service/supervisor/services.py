@@ -10,6 +10,7 @@ Slow steps run in children, whose ends are events of this loop. What stays unmet
 from __future__ import annotations
 
 import contextlib
+import gc
 import math
 import time
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -145,6 +146,7 @@ class Supervisor:
     def _start(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
             task.start()
+        gc.freeze()  # a collection here would otherwise copy the pages that the workers share
         for service in self.services.values():
             service.step(needs_resources=self._needs_proxies, may_wait=True)
         for service in self.services.values():
