@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections.abc import Awaitable, Callable
 
-from meshnet.core.model.cidr import parse_address, parse_cidr
+from meshnet.core.model.cidr import Cidr, enclosing_cidr, parse_address, parse_cidr
 from meshnet.proxy.dns.failures import LookupFailed, NoSuchName
 
 FAKE_CIDRS = tuple(map(parse_cidr, ("198.18.0.0/15", "240.0.0.0/4", "2001:2::/48", "fc00::/18", "fdfe:dcba:9876::/48")))
 CONTROL_NAME = "example.com"
 """Anyone can give a name of their own an address in those ranges, but not this name."""
+
+UNUSED_NAMES = (f"unused-1.{CONTROL_NAME}", f"unused-2.{CONTROL_NAME}")
+POOL_PREFIXES = {4: 8, 6: 16}
+POOL_SECONDS = 60.0
+POOL_TIMEOUT_SECONDS = 2.0
+
+Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
 
 FAKE_UPSTREAM = (
     "warning: {} answers lookups with fake IPs, so this host's resolver now sees the names that CIDR rules must check. "
@@ -22,7 +31,42 @@ class FakeAnswers(LookupFailed):
     """A resolver gives fake IPs to every name."""
 
 
-async def real_addresses(resolve: Callable[[str], Awaitable[tuple[str, ...]]], name: str) -> tuple[str, ...]:
+class FakePools:
+    """The ranges from which one resolver gives each name an address of its own, even a name that doesn't exist.
+
+    This finds the ranges that users choose themselves. A resolver with one address for all unknown names has none.
+    """
+
+    def __init__(self, resolve: Resolve) -> None:
+        self._resolve = resolve
+        self._cidrs: set[Cidr] = set()
+        self._due = 0.0
+        self._lock = asyncio.Lock()
+
+    async def require_outside(self, name: str, addresses: tuple[str, ...]) -> None:
+        """Raise FakeAnswers if one of a name's addresses is in such a range."""
+        async with self._lock:
+            if self._due <= time.monotonic():
+                with contextlib.suppress(LookupFailed, TimeoutError):  # the last result stays
+                    self._cidrs = await asyncio.wait_for(self._find(), POOL_TIMEOUT_SECONDS)
+                self._due = time.monotonic() + POOL_SECONDS
+        if self._cidrs and not self._cidrs.isdisjoint(map(_pool_of, addresses)):
+            raise FakeAnswers(f"{name} has a fake IP, which CIDR rules can't check")
+
+    async def _find(self) -> set[Cidr]:
+        try:
+            first, second = [set(await self._resolve(name)) for name in UNUSED_NAMES]
+        except NoSuchName:
+            return set()
+        return set(map(_pool_of, first - second)) & set(map(_pool_of, second - first))
+
+
+def _pool_of(address: str) -> Cidr:
+    family, number = parse_address(address.partition("%")[0])
+    return enclosing_cidr(family, number, POOL_PREFIXES[family])
+
+
+async def real_addresses(resolve: Resolve, name: str) -> tuple[str, ...]:
     """Return a name's addresses without the fake ones. Raises LookupFailed or FakeAnswers if none is left."""
     addresses = await resolve(name)
     if real := tuple(address for address in addresses if not _is_fake(address)):

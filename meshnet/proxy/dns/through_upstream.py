@@ -24,7 +24,7 @@ from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.choice import Servers
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NotCarried, TooManyLookups, UpstreamDown
-from meshnet.proxy.dns.fake_addresses import real_addresses
+from meshnet.proxy.dns.fake_addresses import FakePools, real_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
 from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS, Done, Result, ServerGroup, running_resolver
@@ -133,12 +133,12 @@ class UpstreamLookups:
         """Return a name's real addresses. Raises LookupFailed, which may be FakeAnswers."""
         route = self._route(upstream, servers, way)
         route.retry_if_due()
-        ask = partial(route.ask, client)
-
-        async def look_up(host: str) -> tuple[str, ...]:
-            return await required_addresses(host, ask_both_families(ask, host))
-
-        return host_files().hosts.get(name) or await real_addresses(look_up, name)
+        if listed := host_files().hosts.get(name):
+            return listed
+        addresses = await real_addresses(partial(route.look_up, client), name)
+        if self.answered.protects_rule:
+            await route.fake_pools.require_outside(name, addresses)
+        return addresses
 
     def _route(self, upstream: Upstream, servers: Servers, way: WayOut) -> _Route:
         key = upstream, servers, way
@@ -159,6 +159,7 @@ class _Route:
         self._problem, self._retry_at = ("", 0.0) if source.servers else (NO_RESOLVER, math.inf)
         self._waiting: dict[object, Done] = {}
         self._test: asyncio.Task[None] | None = None
+        self.fake_pools = FakePools(partial(self.look_up, "meshnet"))
 
     @property
     def _has_answered(self) -> bool:
@@ -185,6 +186,9 @@ class _Route:
         self._waiting[ticket := object()] = done
         size = question_size or len(message) - wire.HEADER.size
         running_resolver().ask(self._source, message, size, client, partial(self._on_result, ticket))
+
+    async def look_up(self, client: str, name: str) -> tuple[str, ...]:
+        return await required_addresses(name, ask_both_families(partial(self.ask, client), name))
 
     def _on_result(self, ticket: object, result: Result) -> None:
         if not isinstance(result, LookupFailed):
