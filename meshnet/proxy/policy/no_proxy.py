@@ -6,6 +6,8 @@ proxy, so it holds only in a list that names localhost. ``NO_PROXY`` nearly alwa
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import re
 from dataclasses import replace
 
@@ -15,6 +17,7 @@ from meshnet.proxy.policy.rule_warnings import is_localhost
 ORIGIN = "--direct"
 LEADING_DOT = re.compile(r"\.(\w.*)")
 ADDRESS_WILDCARD = re.compile(r"((?:[0-9]{1,3}\.){1,3})\*(?:\.\*){0,2}")
+SHORT_CIDR = re.compile(r"([0-9]{1,3}(?:\.[0-9]{1,3}){0,2})(/[0-9]+)")
 
 
 def parse_direct(text: str) -> list[Rule]:
@@ -32,7 +35,7 @@ def is_exact_name(rule: Rule) -> bool:
 
 
 def _as_patterns(entry: str) -> list[str]:
-    """Return ``.example.org`` or ``192.168.*`` in the syntax of ``--allow``, and any other entry unchanged."""
+    """Return an entry, such as ``.example.org`` or ``192.168.*``, in the syntax of ``--allow``."""
     if domain := LEADING_DOT.fullmatch(entry):
         name, colon, ports = domain[1].partition(":")
         return [f"{name.removesuffix('.')}.{colon}{ports}", f"*{entry}"]  # with a final dot, it is never a keyword
@@ -40,4 +43,15 @@ def _as_patterns(entry: str) -> list[str]:
         octets = wildcard[1].count(".")
         zeros = ".".join("0" * (4 - octets))
         return [f"{wildcard[1]}{zeros}/{8 * octets}"]
-    return [entry]
+    return [_as_network(entry)]
+
+
+def _as_network(entry: str) -> str:
+    """Return ``169.254/16`` or ``192.168.49.1/24`` as a network's address, and any other entry unchanged."""
+    text = entry
+    if short := SHORT_CIDR.fullmatch(entry):
+        text = short[1] + ".0" * (3 - short[1].count(".")) + short[2]
+    if "/" in text:
+        with contextlib.suppress(ValueError):
+            return str(ipaddress.ip_network(text, strict=False))
+    return entry
