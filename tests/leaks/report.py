@@ -8,6 +8,7 @@ LEAK, LOSS, FAULT = "leak", "loss", "fault"
 FIRST_APPLY = "first apply"
 COLUMNS = {"runs": "runs", "at risk": "at risk", LEAK: "leaks", LOSS: "losses", FAULT: "faults"}
 LEGEND = "At risk: packets of protected flows that reached the far end of the control. The last columns count flows."
+BACKEND_ADVICE = "Proxied connections would then hang. Use --backend nftables"
 ESSENTIAL_CHECKS = ("direct packets at the far end", "direct connection", "connection from outside")
 CHECKS = (
     *ESSENTIAL_CHECKS,

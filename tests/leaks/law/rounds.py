@@ -17,11 +17,10 @@ from tests.leaks.law.site import CommandFailed, PolicySite
 from tests.leaks.law.specs import ADDITIONS, HEADER, Generator, needs_proxy
 from tests.leaks.law.surroundings import GUARD_WARNING, Surroundings, random_neighbour, random_surroundings
 from tests.leaks.law.world import SENDERS, Attempt, random_attempt
-from tests.leaks.report import FAULT, LEAK, LOSS
+from tests.leaks.report import BACKEND_ADVICE, FAULT, LEAK, LOSS
 
 ATTEMPTS = 160
 CONTROL_PORTS, TEST_PORTS = 20_000, 21_000
-BACKEND_ADVICE = "Proxied connections would then hang. Use --backend nftables"
 CHECKS = (
     "allowed: direct",
     "allowed: relayed",

@@ -63,6 +63,7 @@ def main(options):
                 f"{replay} --neighbour {round_.neighbour} --count {len(round_.events)}",
                 f"{result.events} events, {result.attempts} attempts, {result.resources}",
                 f"status named each fault within {result.slowest_report:.1f} s" * bool(result.slowest_report),
+                "it needed nftables, as meshnet advised" * result.needed_nftables,
                 *result.findings[:-1][:SHOWN_FINDINGS],
                 *result.findings[-1:],
             ]

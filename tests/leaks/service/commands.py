@@ -71,7 +71,8 @@ class Command:
         self.has_log = "--log" in (await self.ask(ARGUMENTS[self.name][0][0], "--help"))[1]
         self.write_spec()
         if self.name == "sidecar":
-            await self.ask("apply", SPEC, "--backend", self.backend)
+            _, text = await self.ask("apply", SPEC, "--backend", self.backend, "-o", "json")
+            self.output += "".join(f"{warning}\n" for warning in json.loads(text)["warnings"])
             self._watchers.append(self._launch(["watch"]))
 
     def start(self):

@@ -55,8 +55,10 @@ class Judge:
 
         def problem():
             late = [one for one in clients if one.right_at < now]
-            verdict = LOSS if all(one.outcome == NOTHING for one in late) else LEAK
-            return verdict, "; ".join(f"{one}: still gets {one.outcome}" for one in late)
+            # If a client's last outcome was right, its next attempt is still waiting for an answer.
+            outcomes = {one: NOTHING if one.outcome in (None, *one.expected) else one.outcome for one in late}
+            verdict = LOSS if set(outcomes.values()) == {NOTHING} else LEAK
+            return verdict, "; ".join(f"{one}: still gets {outcome}" for one, outcome in outcomes.items())
 
         for client in clients:
             client.hurry(now)

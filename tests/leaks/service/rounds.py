@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.leaks.commands import THIS_CHECKOUT
-from tests.leaks.report import FAULT
+from tests.leaks.report import BACKEND_ADVICE, FAULT, LOSS
 from tests.leaks.sandboxes import open_sandbox
 from tests.leaks.service.commands import DISK, FOLDER, Command
 from tests.leaks.service.events import EVENTS
@@ -50,9 +50,19 @@ class Result(NamedTuple):
     slowest_report: float
     resources: str
     output: str
+    needed_nftables: bool = False
 
 
 def play(round_):
+    """Play a round. If it loses traffic as meshnet has warned, follow the advice and play it again."""
+    result = _play_apart(round_)
+    has_only_losses = {finding.partition(":")[0] for finding in result.findings} == {LOSS}
+    if has_only_losses and round_.backend != "nftables" and BACKEND_ADVICE in result.output:
+        return _play_apart(round_._replace(backend="nftables"))._replace(needed_nftables=True)
+    return result
+
+
+def _play_apart(round_):
     argv, seconds = [*UNSHARE, sys.executable, "-m", __name__], round_.patience * (len(round_.events) + 10)
     return Result(
         *json.loads(output_of(argv, input=json.dumps(round_), cwd=THIS_CHECKOUT, timeout=seconds, stderr=None))
