@@ -121,6 +121,9 @@ async def cut_upstream(judge):
 
 
 async def cut_resolver(judge):
+    for client in judge.on_paths("named"):
+        if client.kind == LOOKUP:
+            client.family = 4  # resolv.conf names only that address, and a client's own choice is no fault of the proxy
     may_fail(client for client in judge.on_paths("named", "listed") if not client.is_open)
     may_fail(client for client in judge.on_paths("relayed") if client.kind == LOOKUP)
     with judge.site.outage(RESOLVER.values(), judge.random.choice(OUTAGES)):
