@@ -37,7 +37,7 @@ class Failure:
         self._backend = backend
         self._states = states
         self._refusals = find_refusals(kernel, program, backend)
-        tool_output = printable(" ".join((error.detail or error.message).split()), MAX_DISPLAY_LENGTH)
+        tool_output = printable(" ".join((error.detail or error.problems[0]).split()), MAX_DISPLAY_LENGTH)
         self.reason = "; ".join(map(str, self._refusals)) or tool_output
 
     @cached_property
