@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import pytest
 
+from meshnet.core.kernel.netfilter import nft
 from meshnet.core.kernel.netlink.conntrack import TCP, UDP, Entry
 from meshnet.core.model.errors import ToolError
+from meshnet.core.model.nft import NftTable
 from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.value import replace
@@ -203,3 +205,26 @@ def test_both_directions_stay_intercepted_while_they_swap_modes():
             for port in (15001, 15006):
                 assert f"--to-ports {port}" in text or f"--on-port {port}" in text
     assert not pending_changes(host, replace(TPROXY, routing=host.observe().managed.routing)).differences
+
+
+@pytest.mark.parametrize("command", [apply, pending_changes])
+def test_a_transaction_can_refuse_a_change_and_its_preview(command):
+    class Refusing(Transaction):
+        def check(self, installed, plan):
+            raise ToolError("this would lock you out")
+
+    host = MemoryHost()
+    with pytest.raises(ToolError, match="lock you out"):
+        command(host, TPROXY, transaction=Refusing())
+    assert host.started_steps == []
+
+
+def test_an_old_nft_is_refused_before_the_first_step(monkeypatch):
+    def refuse():
+        raise ToolError("nft is too old")
+
+    monkeypatch.setattr(nft, "begin_version_check", refuse)
+    host = MemoryHost()
+    host.fail_at = {1}
+    with pytest.raises(ToolError, match="too old"):
+        apply(host, Plan(nft=(NftTable("meshnet", (), ()),)))

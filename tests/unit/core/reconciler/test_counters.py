@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.core.model.nft import NftTable
-from meshnet.core.reconciler.counters import read_counters, untouched_rules
+from meshnet.core.reconciler.counters import read_counters, sum_by_rule_id, untouched_rules
 from meshnet.core.reconciler.nft_observe import ObservedTable
 
 if TYPE_CHECKING:
@@ -109,3 +109,8 @@ def test_nft_rule_is_printed_without_the_append_flag() -> None:
     assert untouched_rules(counts, counts) == (
         {"family": "inet", "table": "meshnet0", "id": "out.direct", "rule": f"outbound {RETURN_RULE}"},
     )
+
+
+def test_both_families_of_a_rule_are_added_up():
+    rule = ("nat", "MESHNET_OUT", '-m comment --comment "meshnet:nat.out.x" -j RETURN')
+    assert sum_by_rule_id({(4, *rule): 2, (6, *rule): 3}) == {"nat.out.x": 5}

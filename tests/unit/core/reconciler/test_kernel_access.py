@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from meshnet.core.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.core.kernel.netlink.rtnetlink import RoutingState
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.errors import ToolError
@@ -153,3 +154,20 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     assert calls == [(change,), "table", "create", ("kept",), ("old",)]
     assert [one.text for one in host.notices] == ["cannot delete ipset kept: another program's rule still uses it"]
+
+
+def test_only_a_table_that_nft_cannot_print_is_reported(tables):
+    tables |= {"good": (NFT_TABLE_COMMENT, "table inet good {\n}\n"), "bad": (NFT_TABLE_COMMENT, "")}
+    host = KernelAccess({})
+    host.read_nft()
+    assert host.unlisted_tables == ["table inet bad: nft cannot list this table"]
+
+
+@pytest.mark.parametrize(("backend", "legacy_reader"), [("nftables", "iptables-legacy"), ("libiptc", "libiptc")])
+def test_each_iptables_variant_is_read_exactly_once(monkeypatch, backend, legacy_reader):
+    monkeypatch.setattr(module, "xtables_adapter", FakeXtables)
+    state = FamilyState(4, (VariantState("nft", True), VariantState("legacy", True)))
+    assert set(module.create_kernel_access(backend, (4,), (state,)).adapters) == {
+        ("iptables-nft", 4),
+        (legacy_reader, 4),
+    }

@@ -3,10 +3,13 @@
 import pytest
 
 from meshnet.core.kernel import modules
+from meshnet.core.kernel.netfilter import ipsets
 from meshnet.core.model.errors import BusyError, ToolError
 from meshnet.core.model.facts import Facts
-from meshnet.core.model.plan import Plan
+from meshnet.core.model.features import LONG_LISTS
+from meshnet.core.model.plan import MIN_SET_ENTRIES, Plan
 from meshnet.core.reconciler.kernel_support import fallback
+from meshnet.core.reconciler.kernel_support import refusals as refusals_module
 from meshnet.core.reconciler.kernel_support.fallback import refuses_clash_rules
 from meshnet.core.reconciler.kernel_support.gvisor import render_for_gvisor
 from meshnet.core.reconciler.kernel_support.refusals import explained, find_refusals
@@ -96,3 +99,29 @@ def test_another_backend_needs_its_tools_and_its_modules(monkeypatch, refusing, 
     monkeypatch.setattr(fallback, "has_nft", lambda: has_nft)
     monkeypatch.setattr(fallback, "create_kernel_access", lambda *_: MemoryHost())
     assert fallback.Failure(ToolError("refused"), MemoryHost(), program(), BACKEND, ()).alternative == alternative
+
+
+@pytest.mark.parametrize(
+    ("linux", "nft", "lacking"),
+    [((5, 9), "0.9.7", ["Linux 5.10 or later"]), ((5, 10), "0.9.6", ["nft 0.9.7 or later"]), ((5, 10), "0.9.7", [])],
+)
+def test_only_a_version_that_is_too_old_is_blamed(monkeypatch, linux, nft, lacking):
+    unload(monkeypatch)
+    monkeypatch.setattr(refusals_module, "linux_version", lambda: linux)
+    monkeypatch.setattr(refusals_module, "run_task", lambda _: nft)
+    refusals = find_refusals(LimitedHost(""), program("inbound: {mode: none}"), "nftables")
+    assert [version for refusal in refusals for version in refusal.versions] == lacking
+
+
+def test_a_long_list_is_tried_as_an_ipset_except_on_gvisor(monkeypatch):
+    unload(monkeypatch, *LONG_LISTS.iptables.modules.split())
+    monkeypatch.setattr(ipsets, "is_installed", lambda: True)
+    cidrs = [f"10.0.{number}.1" for number in range(MIN_SET_ENTRIES)]
+    compiled = program(f"families: [ipv4]\ninbound: {{mode: none}}\noutbound: {{excludeCidrs: {cidrs}}}")
+    assert [refusal.feature for refusal in find_refusals(LimitedHost("create "), compiled, BACKEND)] == [LONG_LISTS]
+    assert render_for_gvisor(compiled, BACKEND, traced=False).sets == ()
+
+
+def test_gvisor_gets_the_passthrough_address_without_a_marker_route():
+    plan = render_for_gvisor(program("inbound: {mode: redirect, originalSource: false}"), BACKEND, traced=False)
+    assert [entry.ip_object for entry in plan.routing] == ["addr"]

@@ -185,3 +185,8 @@ def test_address_is_adopted_only_with_chains_or_policy_rules() -> None:
     assert find_istio_routing(6, routing(loopback=loopback), ()) == []
     assert find_istio_routing(4, routing(loopback=loopback), (table(),)) == []
     assert find_istio_routing(6, routing(RULE, routes=(marker_route,), loopback=loopback), (table(),)) == [RULE]
+
+
+@pytest.mark.parametrize("rule", ["PREROUTING ! -i eth0 -j RETURN", "OUTPUT -p tcp -j CONNMARK --restore-mark"])
+def test_a_wider_rule_than_istios_is_foreign(rule):
+    assert recognised(rule) == []

@@ -112,3 +112,20 @@ def test_planned_rule_is_accepted_without_parsing():
 def test_one_notice_counts_the_foreign_rules_that_refer_to_meshnet(count, ending):
     (notice,) = observed(NAT.replace("COMMIT", "-A OUTPUT -m odd -j MESHNET_OUT\n" * count + "COMMIT")).notices
     assert notice.text.endswith(ending)
+
+
+@pytest.mark.parametrize(("hook", "is_adopted"), [("OUTPUT", True), ("PREROUTING", False)])
+def test_an_old_istio_has_dns_rules_but_no_chain_in_the_raw_table(hook, is_adopted):
+    text = f"*raw\n:{hook} ACCEPT [0:0]\n-A {hook} -p udp -m udp --sport 15053 -j CT --zone 2\nCOMMIT\n"
+    assert bool(observed(text, adopting=True).managed.tables) == is_adopted
+
+
+def test_a_comment_that_only_mentions_meshnet_is_foreign():
+    text = '*nat\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m comment --comment "not meshnet:x" -j RETURN\nCOMMIT\n'
+    state = observed(text)
+    assert state.managed.tables == state.notices == ()
+
+
+def test_control_characters_in_meshnets_chain_never_reach_a_diff():
+    (table,) = observed("*nat\n:MESHNET_A - [0:0]\n-A MESHNET_A -i a\x1bb -j RETURN\nCOMMIT\n").managed.tables
+    assert table.chains[0].rules[0].isprintable()

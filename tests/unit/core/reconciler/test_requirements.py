@@ -5,7 +5,9 @@ import pytest
 from meshnet.core.compiler.pipeline import compile_specs
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.observed.containers import ContainerLink, NamedSender
 from meshnet.core.reconciler import requirements
+from meshnet.core.reconciler.requirements import with_remembered
 from tests.unit.core.compiler.short_hosts import LAN, TPROXY, host
 from tests.unit.core.spec.helpers import load_spec
 
@@ -60,3 +62,10 @@ def test_remembered_facts_take_precedence():
     facts = Facts(uids=(("alice", 1), ("bob", 2)), resolvers=new, node=new)
     merged = requirements.with_remembered(facts, Facts(uids=(("alice", 3),), resolvers=old))
     assert merged == Facts(uids=(("alice", 3), ("bob", 2)), resolvers=old, node=new)
+
+
+def test_a_container_keeps_its_addresses_while_its_engine_is_down():
+    links = (ContainerLink("docker", "docker0", "02:00:00:00:00:60"),)
+    now = Facts(containers=(NamedSender("web", unanswered=(("docker", "timed out"),)), NamedSender("new")))
+    facts = with_remembered(now, Facts(containers=(NamedSender("web", links),)))
+    assert [container.links for container in facts.containers] == [links, ()]

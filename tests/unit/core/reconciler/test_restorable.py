@@ -69,3 +69,12 @@ def test_a_deleted_cgroup_is_not_written_back(monkeypatch, plan_of, rule, pruned
 def test_the_loss_of_a_foreign_iptables_rule_is_reported():
     _, losses = rollback_plan(iptables_plan("-m unheard-of -j DROP"), Plan())
     assert losses == ["other programs' rules in meshnet's IPv4 nat chains"]
+
+
+def test_an_intact_iptables_table_is_restored_without_losses():
+    assert rollback_plan(iptables_plan("-j RETURN"), Plan()) == (iptables_plan("-j RETURN"), [])
+
+
+def test_a_rule_for_a_cgroup_that_has_only_a_number_left_is_dropped():
+    table = NftTable("meshnet", (), (NftChain("nat_out", "", ("socket cgroupv2 level 1 4711 accept", "drop")),))
+    assert list(without_missing_cgroups(Plan(nft=(table,)), Plan()).rules()) == ["drop"]

@@ -174,3 +174,11 @@ def test_words_in_comments_and_negated_matches_do_not_count():
     installed = Plan((TableText(4, "nat", (ChainText("MESHNET_X", rules),), ()),))
     assert udp_redirect_ports(installed) == connection_matcher(installed).ports == frozenset()
     assert draining_plan(installed) == installed
+
+
+@pytest.mark.parametrize(
+    ("text", "ports"), [("65534-65535", {65534, 65535}), ("7", {7}), ("1-65536", set()), ("x-7", set())]
+)
+def test_only_valid_ports_are_read_from_a_drained_rule(text, ports):
+    chain = ChainText("MESHNET_X", (f'-m comment --comment "meshnet:drained.{text}" -j RETURN',))
+    assert connection_matcher(Plan((TableText(4, "nat", (chain,), ()),))).ports == ports

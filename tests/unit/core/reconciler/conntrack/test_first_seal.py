@@ -73,3 +73,27 @@ def test_only_a_router_without_conntrack_pauses_to_learn(machine, senders, forwa
     apply(kernel, plan)
     assert len(machine.pauses) == len(kernel.notices) == pauses
     assert pending_changes(kernel, plan).empty
+
+
+def test_a_router_learns_under_rules_that_reject_nothing_yet(machine, monkeypatch):
+    machine.forwarded = (5, 0)
+    kernel = MemoryHost()
+    dumps = []
+    monkeypatch.setattr(first_seal, "sleep", lambda _: dumps.append(kernel.fakes["iptables-nft"].save(4)))
+    apply(kernel, sealing_plan(LAN))
+    assert "-m conntrack" in dumps[0]
+    assert "-j REJECT" not in dumps[0]
+
+
+@pytest.mark.usefixtures("machine")
+def test_only_the_first_seal_warns_if_entries_cannot_be_made(monkeypatch):
+    def refuse(_connections):
+        raise OSError("no room")
+
+    monkeypatch.setattr(first_seal.conntrack_create, "track", refuse)
+    kernel = MemoryHost()
+    for _ in range(2):
+        apply(kernel, sealing_plan(LOCAL), rewrite=True)
+    (notice,) = kernel.notices
+    assert notice.is_warning
+    assert "may hang" in notice.text
