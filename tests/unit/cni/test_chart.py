@@ -1,7 +1,9 @@
 """The Helm chart installs exactly what `meshnet cni manifests` prints."""
 
 import json
+import re
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 import yaml
@@ -11,7 +13,9 @@ from meshnet.cli.commands.cni import IMAGE
 from meshnet.cni.agent.repair import POLICIES
 from meshnet.cni.install.manifests import ClusterOptions, install_manifests
 from meshnet.cni.install.paths import PROFILES
+from meshnet.cni.install.pod_values import parse_pod_values
 from meshnet.cni.plugin.config import BACKENDS, LOG_LEVELS
+from meshnet.core.model.errors import UsageError
 from tests.running import run_command
 from tests.unit.cli.invocation import make_cli_runner
 
@@ -110,3 +114,30 @@ def test_the_version_and_the_choices_are_the_package_s():
     expected = {"profile": PROFILES, "logLevel": LOG_LEVELS, "backend": BACKENDS, "repair": ("", *POLICIES)}
     assert choices == {name: set(values) for name, values in expected.items()}
     assert len(yaml.safe_load((CHART / "values.yaml").read_text())) == len(ClusterOptions.__match_args__) - 1
+
+
+def test_the_fixed_parts_of_the_agents_pod_are_equal_even_without_helm():
+    def with_wildcards(value):
+        if isinstance(value, dict):
+            return {key: with_wildcards(item) for key, item in value.items()}
+        if isinstance(value, list):
+            return [with_wildcards(item) for item in value]
+        return ANY if "COMPUTED" in str(value) else value
+
+    template = (CHART / "templates/daemonset.yaml").read_text()
+    without_directives = re.sub(r"(?ms)^ *\{\{.*?\}\}", "", template)
+    chart = yaml.safe_load(re.sub(r"(?s)\{\{.*?\}\}", "COMPUTED", without_directives))
+    options = ClusterOptions(IMAGE, repair="apply", affinity={"nodeAffinity": {}}, image_pull_secrets=("a",))
+    assert install_manifests(options)[-1]["spec"] == with_wildcards(chart["spec"])
+
+
+def test_values_become_options():
+    text = "imagePullSecrets: [{name: a}, b]\nresources: {requests: {cpu: 1}, limits: {}}\naffinity: null"
+    expected = {"image_pull_secrets": ("a", "b"), "resources": {"requests": {"cpu": 1}, "limits": {}}}
+    assert parse_pod_values(text, "values.yaml") == expected
+
+
+def test_all_wrong_values_are_reported_together():
+    with pytest.raises(UsageError) as caught:
+        parse_pod_values("imagePullSecrets: [{nam: a}]\nresources: {cpu: {}}\npodLabels: {a: 1}\nx: 1", "values.yaml")
+    assert len(caught.value.problems) == 4

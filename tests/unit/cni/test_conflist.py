@@ -8,7 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.cni.install.conflist import add_entry, find_entry, parse_members, remove_entry, unwrap_list, wrap_in_list
+from meshnet.cni.install.conflist import (
+    add_entry,
+    find_entry,
+    parse_members,
+    remove_entry,
+    remove_nested_entries,
+    unwrap_list,
+    wrap_in_list,
+)
 from meshnet.core.model.errors import NotReady
 from tests import conformance
 
@@ -155,3 +163,40 @@ def test_add_then_remove_restores_every_byte(
     assert remove_entry(new) == text
     assert json.loads(new)["plugins"] == [*chain, ENTRY]
     assert parse_members(text).keys() == document.keys()
+
+
+BARE_ENTRY = {"type": "meshnet-cni"}
+
+
+@pytest.mark.parametrize(("start", "separator"), [('"plugins": [\n\t', ",\n\t"), ('\n"plugins": [', ", ")])
+def test_the_entry_follows_the_files_layout_and_brings_a_version(start, separator):
+    text = '{"name": "n", ' + start + '{"type": "a"}]}'
+    edited = add_entry(text, BARE_ENTRY)
+    assert edited.endswith('{"type": "a"}' + separator + '{"type": "meshnet-cni"}]}')
+    assert json.loads(edited)["cniVersion"] == "0.3.1"
+    assert remove_entry(edited) == text
+
+
+@pytest.mark.parametrize(
+    ("edit", "fields", "message"),
+    [
+        (add_entry, {"plugins": []}, "at least one plugin"),
+        (add_entry, {"plugins": [{"type": "a"}, {}]}, "entry 2 of"),
+        (add_entry, {"plugins": [{"type": "a"}, {"type": "istio-cni"}]}, "conflicts"),
+        (wrap_in_list, {"type": 1}, '"type" string'),
+        (wrap_in_list, {"type": "istio-cni"}, "does not create"),
+        (wrap_in_list, {"type": "a", "cniVersion": "9"}, "not supported"),
+    ],
+)
+def test_a_refusal_says_what_is_wrong(edit, fields, message):
+    with pytest.raises(NotReady, match=message):
+        edit(json.dumps({"name": "n"} | fields), BARE_ENTRY)
+
+
+def test_an_entry_before_another_plugin_does_not_count():
+    assert find_entry(json.dumps({"name": "n", "plugins": [BARE_ENTRY, {"type": "a"}]})) is None
+
+
+def test_a_delegate_that_is_no_network_is_left_alone():
+    text = json.dumps({"delegates": [[BARE_ENTRY]]})
+    assert remove_nested_entries(text) == text

@@ -12,6 +12,7 @@ import pytest
 from meshnet.cni.install import installer as module
 from meshnet.cni.install import node_files
 from meshnet.cni.install.agents import Agent
+from meshnet.cni.install.trial import BrokenPluginError
 from meshnet.core.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
 from tests.clock import patch_time
@@ -366,3 +367,55 @@ def test_running_version_is_not_removed(tmp_path: Path, monkeypatch: pytest.Monk
     os.close(lock_fd)
     node.installer.uninstall()
     assert os.listdir(node.bin_dir) == []
+
+
+def test_waiting_for_a_network_logs_once_and_ends_on_time(node, monkeypatch):
+    pauses = []
+    patch_time(monkeypatch, "sleep", pauses.append)
+    patch_time(monkeypatch, "monotonic", lambda: sum(pauses))
+    with pytest.raises(NotReady):
+        node.installer.install_with_retry(2)
+    assert sum(pauses) == 2
+    assert node.logged == [f"waiting: {node.conf_dir} has no CNI network yet"]
+
+
+def test_a_blocked_preview_promises_nothing(tmp_path):
+    assert Node(tmp_path, build_dir=make_build_dir(tmp_path, "one")).installer.plan().steps == ()
+
+
+def test_a_broken_build_is_neither_activated_nor_kept(tmp_path):
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "\nexit 1"))
+    node.put("10-a.conflist", CONFLIST)
+    with pytest.raises(BrokenPluginError):
+        node.installer.install()
+    assert os.listdir(node.bin_dir) == []
+
+
+def test_a_plugin_that_broke_is_noticed_and_gets_no_entry(node):
+    node.put("10-a.conflist", CONFLIST)
+    before = node.installer.fingerprint()
+    (node.bin_dir / "meshnet-cni").write_text("#!/bin/sh\nexit 1")
+    assert node.installer.fingerprint() != before
+    with pytest.raises(BrokenPluginError):
+        node.installer.install()
+    assert node.plugin_types("10-a.conflist") == ["bridge"]
+
+
+def test_a_copy_goes_when_another_network_replaces_its_original(node):
+    original = node.put("10-a.conf", SINGLE_PLUGIN_CONF)
+    node.installer.install()
+    original.unlink()
+    node.put("20-b.conflist", CONFLIST)
+    node.installer.install()
+    assert list(node.content()) == ["20-b.conflist"]
+
+
+def test_an_agents_whole_life_leaves_no_file_open(tmp_path):
+    node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
+    node.put("10-a.conflist", CONFLIST)
+    old, new = (Agent(str(node.conf_dir)) for _ in range(2))
+    for step in (old.try_to_lead, node.installer.install, new.try_to_lead, new.resign, old.try_to_lead, old.resign):
+        step()
+    node.installer.uninstall()
+    assert any("containers that are still starting" in line for line in node.logged)
+    assert [fd for fd in Path("/proc/self/fd").iterdir() if fd.resolve().is_relative_to(tmp_path)] == []

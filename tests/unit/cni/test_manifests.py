@@ -207,3 +207,26 @@ def test_the_init_container_has_only_the_privileges_for_writing_rules():
     assert security["capabilities"] == {"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW"]}
     assert security["privileged"] is security["allowPrivilegeEscalation"] is False
     assert security["readOnlyRootFilesystem"]
+
+
+def test_the_init_container_runs_as_root_whatever_the_pod_says():
+    security = init_container("meshnet:1", [])["spec"]["initContainers"][0]["securityContext"]
+    assert (security["runAsUser"], security["runAsGroup"], security["runAsNonRoot"]) == (0, 0, False)
+
+
+def test_the_uninstaller_reaches_every_nodes_files_but_not_the_api():
+    pod = uninstall_manifests(ClusterOptions("meshnet:1"))[0]["spec"]["template"]["spec"]
+    (container,) = pod["initContainers"]
+    assert pod["tolerations"] == [{"operator": "Exists"}]
+    assert container["securityContext"] == {"privileged": True, "runAsUser": 0}
+    assert container["resources"]["limits"], "a namespace with a quota requires them"
+    assert pod["automountServiceAccountToken"] is False
+
+
+def test_other_pods_do_not_inherit_the_agents_priority():
+    objects = {item["kind"]: item for item in install_manifests(ClusterOptions("meshnet:1"))}
+    assert objects["PriorityClass"]["globalDefault"] is False
+
+
+def test_the_order_of_settings_causes_no_rollout():
+    assert agent_pod(interception={"dns": {}, "inbound": {}}) == agent_pod(interception={"inbound": {}, "dns": {}})

@@ -9,7 +9,13 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.install.networks import choose_target_network, count_dependent_containers, find_network, list_networks
+from meshnet.cni.install.networks import (
+    choose_target_network,
+    count_dependent_containers,
+    find_network,
+    list_networks,
+    read_network,
+)
 from meshnet.cni.install.paths import PROFILES, NodePaths
 from meshnet.core.model.errors import NotReady
 
@@ -150,8 +156,16 @@ def test_containers_that_still_need_the_plugin(root: Path) -> None:
     put_result("podman", "meshnet-cni", "/run/netns/cni-1", "K8S_POD_NAME")
     put_result("crio", "meshnet-cni", "/var/run/netns/alive", "K8S_POD_NAMESPACE")
     put_result("containerd", "meshnet-cni", "/var/run/netns/cni-1", "K8S_POD_NAMESPACE")
+    put_result("containerd-2", "meshnet-cni", "/run/netns/cni-1", "K8S_POD_NAMESPACE")
+    (cache / "damaged").write_text((cache / "crio").read_text().replace('"config": "', '"config": "é'))
     put_result("rebooted", "meshnet-cni", "/run/netns/gone")
     put_result("other", "bridge", "/run/netns/alive")
     for number, content in enumerate(("", "[]", "{}", '{"config": 1, "result": {}}', '{"config": "", "result": null}')):
         (cache / str(number)).write_text(content)
     assert count_dependent_containers(str(root)) == 2
+
+
+@pytest.mark.parametrize("key", ["nerdctlID", "nerdctlLabels"])
+def test_one_of_nerdctl_s_keys_is_enough(tmp_path, key):
+    (tmp_path / "a.conflist").write_text(json.dumps({"name": "a", key: ""}))
+    assert read_network(str(tmp_path), "a.conflist").owner == "nerdctl"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni.install.node import credentials_path, installed_config, parse_entry, parse_spec_fields, why_not_ready
-from meshnet.cni.install.paths import PROFILES, resolve_paths
+from meshnet.cni.install.paths import PROFILES, NodePaths, resolve_paths
 from meshnet.cni.kubernetes import Credentials, load_credentials
 from meshnet.core.kernel.process.run import CommandResult
 from meshnet.core.model.errors import CniError, MissingToolError, SpecError, ToolError
@@ -188,3 +188,12 @@ def test_status_finds_the_tools_that_k3s_bundles(tmp_path, monkeypatch):
     node.conf_dir.rename(paths.mounted_conf_dir)
     monkeypatch.setattr("meshnet.cni.install.node.run", lambda *_, env, **__: CommandResult((), 1, env["PATH"], ""))
     assert why_not_ready(paths).endswith(":/sbin:/var/lib/rancher/k3s/data/current/bin/aux")
+
+
+def test_spec_fields_keep_their_types():
+    assert parse_spec_fields("dropInvalid: true", "x") == {"dropInvalid": True}
+
+
+def test_an_entry_that_was_chained_in_multus_s_directory_is_still_found(node):
+    node.installer.install()
+    assert installed_config(NodePaths(root=str(node.root), multus=True)).network == "n"

@@ -130,3 +130,23 @@ def test_one_installer_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         os.close(fd)
     with lock_directory(str(tmp_path)), lock_directory(f"{tmp_path}/none"):
         pass
+
+
+def test_a_secret_never_follows_a_link(tmp_path):
+    (tmp_path / "public").touch()
+    (tmp_path / "kubeconfig").symlink_to("public")
+    execute_step(Write(f"{tmp_path}/kubeconfig", "token", "", secret=True))
+    assert (tmp_path / "public").read_text() == ""
+
+
+def test_the_text_is_written_before_it_is_synced(tmp_path, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(os, "fsync", lambda fd: sizes.append(os.fstat(fd).st_size))
+    execute_step(Write(f"{tmp_path}/a", "new", ""))
+    assert sizes[0] == len("new")
+
+
+def test_a_rename_is_synced(tmp_path, log):
+    (tmp_path / "a").touch()
+    execute_step(Rename(f"{tmp_path}/a", f"{tmp_path}/b", ""))
+    assert log == ["rename to b", f"sync {tmp_path.name}"]

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni.install.paths import PROFILES, NodePaths, containerd_bin_dirs, resolve_paths
+from meshnet.cni.install.paths import PROFILES, NodePaths, containerd_bin_dirs, resolve_links, resolve_paths
 from meshnet.core.model.errors import UsageError
 
 if TYPE_CHECKING:
@@ -59,3 +59,15 @@ def test_options_override_the_profile() -> None:
 def test_relative_paths_are_rejected(directories: tuple[str | None, str | None]) -> None:
     with pytest.raises(UsageError, match="isn't an absolute path"):
         resolve_paths("standard", *directories)
+
+
+def test_a_network_name_in_place_of_a_directory_gets_a_hint():
+    with pytest.raises(UsageError) as caught:
+        resolve_paths("standard", None, "podman")
+    assert "--network NAME" in caught.value.hint
+
+
+def test_links_are_followed_as_far_as_the_kernel_does(tmp_path):
+    for number in range(41):
+        (tmp_path / str(number)).symlink_to(str(number + 1))
+    assert resolve_links(str(tmp_path), "/0") == "/40"

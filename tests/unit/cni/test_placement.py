@@ -7,7 +7,9 @@ import pytest
 from meshnet.cni.install.installer import DesiredState, Installer
 from meshnet.cni.install.node import installed_config, why_not_ready
 from meshnet.cni.install.paths import NodePaths, resolve_links
-from meshnet.cni.install.placement import find_paths
+from meshnet.cni.install.placement import find_paths, find_placement
+from meshnet.cni.install.removal import why_binary_is_needed
+from meshnet.cni.install.runtimes import read_runtimes
 from meshnet.core.model.errors import NotReady
 from tests.unit.cli.invocation import make_cli_runner
 from tests.unit.cni.drawn_nodes import BIN, CONF, DROP_IN, IMPORTS, MAIN, V2, V3, network
@@ -141,3 +143,86 @@ def test_uninstall_finds_a_plugin_from_before_the_runtime_moved_its_directories(
     assert "looks for networks in /n" in why_not_ready(node.paths)
     assert make_cli_runner(capsys)("cni", "uninstall", "--root", str(node.root))[0] == 0
     assert node.plugin_types("10-pods.conflist") == ["bridge"] and not list(node.bin_dir.iterdir())
+
+
+PODMAN = {f"{CONF}/87-podman.conflist": network("podman", "1.0.0", "bridge")}
+MOVED = f"{V2}bin_dir = '/b'\nconf_dir = '/n'"
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "directories"),
+    [
+        (MOVED, {}, ("/b", "/n")),
+        (MOVED, {"binaries": "/x"}, ("/x", "/n")),
+        (MOVED, {"networks": "/x"}, (BIN, "/x")),
+        (MOVED, {"network": "pods"}, (BIN, CONF)),
+        (MOVED, {"network": "other"}, ("/b", "/n")),
+        (f"{V2}bin_dir = '/b'", {"network": "pods"}, ("/b", CONF)),
+        (f"{V2}bin_dir = '/b'", {"network": "podman"}, (BIN, CONF)),
+    ],
+)
+def test_the_runtime_decides_what_the_options_leave_open(node, config, options, directories):
+    put(node, PODS | PODMAN | {MAIN: config})
+    paths = find_paths("standard", root=str(node.root), **{"binaries": None, "networks": None} | options)
+    assert (paths.bin_dir, paths.conf_dir) == directories
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "notices"),
+    [
+        ("", {"network": "pods"}, []),
+        ("", {"network": "podman"}, ["Kubernetes pods will not use podman", "podman uses this network only"]),
+        (MOVED, {"network": "pods"}, ["containerd will not use pods"]),
+        ("", {"conf_dir": "/x"}, ["containerd will not use x"]),
+    ],
+)
+def test_a_deliberate_choice_is_accepted_with_a_notice(node, config, options, notices):
+    put(node, PODS | PODMAN | {MAIN: config, "/x/10.conflist": network("x", "1.0.0", "bridge")})
+    plan = Installer(DesiredState(NodePaths(root=str(node.root), **options), {}), print).plan()
+    assert plan.blocker is None
+    for notice, start in zip(plan.notices, notices, strict=True):
+        assert notice.startswith(start)
+
+
+def test_an_entry_in_a_network_that_crio_skips_stays_up_to_date(node):
+    skipped = network("a", "1.0.0", "weave-net", "meshnet-cni")
+    put(node, PODS | {CRIO: "", f"{BIN}/bridge": "", f"{CONF}/05-a.conflist": skipped})
+    assert [other.name for other in find_placement(node.paths).skipped] == ["a"]
+    node.installer.install()
+    assert b"interception" in node.content()["05-a.conflist"]
+
+
+def test_a_runtime_without_networks_is_taken_for_unused(node):
+    put(node, PODS | {CRIO: "[crio.network]\nnetwork_dir = '/empty'", MAIN: "", f"{BIN}/bridge": ""})
+    placement = find_placement(node.paths)
+    assert placement.network.name == "pods"
+    assert placement.can_add_file
+
+
+@pytest.mark.parametrize(("bin_dir", "is_needed"), [(BIN, True), ("/elsewhere", False)])
+def test_the_usual_networks_need_only_the_binary_in_the_usual_directory(node, bin_dir, is_needed):
+    put(node, {f"{CONF}/10.conflist": network("a", "1.0.0", "bridge", "meshnet-cni")})
+    assert bool(why_binary_is_needed(NodePaths(bin_dir, "/x", str(node.root)), ["/x"])) == is_needed
+
+
+@pytest.mark.parametrize(
+    ("header", "readings"),
+    [
+        (IMPORTS, [("/b", "/n"), (BIN, "/n")]),
+        (f"version = 2\n{IMPORTS}", [("/b", "/n"), (BIN, "/n")]),
+        (f"version = 3\n{IMPORTS}", [("/b", "/n")]),
+        ("version = 3\n", [("/b", "/n"), ("/b", CONF)]),
+        ("version = 3\nimports = []\n[plugins.'io.containerd.cri.v1.runtime']\n", [("/b", CONF)]),
+    ],
+)
+def test_each_way_that_containerd_may_merge_a_drop_in_counts(node, header, readings):
+    put(node, {MAIN: f"{header}{V2}bin_dir = '/b'", "/etc/containerd/conf.d/.hidden.toml": f"{V2}conf_dir = '/n'"})
+    assert [(*runtime.bin_dirs, runtime.conf_dir) for runtime in read_runtimes(node.paths)] == readings
+
+
+def test_the_kubelet_chooses_between_two_runtimes(node):
+    put(
+        node,
+        {MAIN: "", CRIO: "", "/var/lib/kubelet/config.yaml": "containerRuntimeEndpoint: unix:///run/crio/crio.sock"},
+    )
+    assert [runtime.name for runtime in read_runtimes(node.paths)] == ["CRI-O"]
