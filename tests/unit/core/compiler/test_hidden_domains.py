@@ -15,6 +15,7 @@ NAME = "to: {domains: [www.a.test]}"
         (WILDCARD, NAME, True),
         (NAME, WILDCARD, False),
         ("to: {domains: [b.test]}", NAME, False),
+        ("to: {domains: [www.a.test], ports: [2-65535]}", NAME, False),
         ("to: {domains: [www.a.test], ports: [443]}", NAME, False),
         ("to: {domains: [www.a.test], ports: [443]}", 'to: {domains: ["www.a.test:443"]}', True),
         ('to: {domains: ["*.a.test:443"]}', 'to: {domains: ["www.a.test:443"]}', True),

@@ -3,6 +3,8 @@
 import pytest
 
 from meshnet.core.compiler.hidden_entries import hidden_entries
+from meshnet.core.model.captures import Addresses
+from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.facts import Facts
 from tests.netns.rigging.specs import host
 
@@ -42,3 +44,21 @@ def test_hidden(earlier, later, expected):
 )
 def test_not_hidden(earlier):
     assert not warnings(earlier, LATER)
+
+
+def test_a_warning_names_exactly_the_rules_that_share_the_entry():
+    exemptions = [
+        "to: {ports: [22]}",
+        "to: {ports: [80]}, transport: tcp",
+        "to: {ports: [80]}, transport: udp",
+        "to: {ports: [1, 3]}",
+    ]
+    later = f"{{{LAN}, to: {{ports: [80, 443]}}, action: reject}}"
+    (warning,) = warnings(*(f"{{{rule}, action: direct}}" for rule in exemptions), later)
+    assert [f"rules[{index}]" in warning for index in range(4)] == [False, True, True, False]
+
+
+def test_an_entry_that_may_be_the_hosts_address_is_judged_only_on_a_live_host():
+    spec = host(f"rules: [{{{LAN}, to: {{cidrs: [0.0.0.0/0]}}, action: tproxy, port: 1}}, {LATER}]")
+    assert hidden_entries(spec, Facts()) == []
+    assert len(hidden_entries(spec, Facts(), Addresses.of([parse_cidr("10.0.0.1")]))) == 1

@@ -6,10 +6,16 @@ from typing import Any
 
 import pytest
 
-from meshnet.core.compiler.meaning import predict
+from meshnet.core.compiler.meaning import predict, predict_intent
+from meshnet.core.compiler.pipeline import translate
 from meshnet.core.model.cidr import parse_address
+from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
+from meshnet.core.model.marks import Mark
+from meshnet.core.model.value import replace
 from meshnet.core.spec.load import load_text
+from tests.netns.rigging import specs
+from tests.unit.core.compiler.short_hosts import LAN, TPROXY, host
 
 LOOPBACK_CIDR = "outbound: {cidrs: [127.0.0.9/32]}"
 USERS = "outbound: {excludeUsers: [{uids: [5-7], ports: [53], transport: tcp}]}"
@@ -98,3 +104,89 @@ LOOPBACK_PORT = "outbound: {loopbackPorts: [80]}"
 )  # fmt: skip
 def test_prediction(text: str, flow: Flow, expected: tuple[str, str]) -> None:
     assert predict_for(text, flow) == expected
+
+
+PASSTHROUGH = "passthrough: {ipv4: 198.51.100.6}"
+INBOUND_UDP = "inbound: {udpPort: 15006, udpPorts: [80]}"
+GATEWAY = "outbound: {mode: tproxy, udpPort: 15001}\ninterfaces: {guest: [lan+]}"
+CGROUPS = "outbound: {cgroups: [a, b/c]}"
+ISTIO_PROXY = "inbound: {mode: redirect, validationPort: 15002, ports: [81]}\ndns: {capture: all}"
+OWN_POD = {"to": "192.0.2.2", "interface": "lo", "uid": 1337}
+
+
+@pytest.mark.parametrize(
+    ("text", "flow", "disposition"),
+    [
+        ("dropInvalid: true", replace(inbound(), state="INVALID"), "dropped"),
+        ("", outbound(state="INVALID"), "outbound-proxy"),
+        (PASSTHROUGH, inbound(source="198.51.100.6"), "dropped"),
+        (PASSTHROUGH, outbound("198.51.100.6"), "outbound-proxy"),
+        (INBOUND_UDP, inbound(transport="udp"), "inbound-proxy"),
+        (INBOUND_UDP, inbound(81, transport="udp"), "direct"),
+        (INBOUND_UDP, replace(inbound(transport="udp"), forwarded=True), "direct"),
+        (GATEWAY, inbound(interface="lan0"), "direct"),
+        (GATEWAY, replace(inbound(interface="lan0"), forwarded=True), "outbound-proxy"),
+        (GATEWAY, replace(inbound(interface="lab0"), forwarded=True), "direct"),
+        (GATEWAY, outbound(transport="udp"), "outbound-proxy"),
+        (GATEWAY, outbound("255.255.255.255", transport="udp"), "direct"),
+        (CGROUPS, outbound(cgroup="a/x"), "outbound-proxy"),
+        (CGROUPS, outbound(cgroup="b"), "direct"),
+        (ISTIO_PROXY, outbound(**OWN_POD), "inbound-proxy"),
+        (ISTIO_PROXY, outbound(**OWN_POD, port=53), "direct"),
+        (ISTIO_PROXY, outbound(**OWN_POD, port=15020), "direct"),
+        (LOOPBACK_PORT, outbound("127.0.0.1", interface="lo", transport="udp"), "direct"),
+        ("dns: {capture: all}\noutbound: {excludePorts: [54]}", outbound(port=53), "dns-proxy"),
+    ],
+)
+def test_the_edges_of_each_feature(text, flow, disposition):
+    assert predict_for(text, flow)[0] == disposition
+
+
+def kill_switch(senders):
+    return host(f"{senders}, to: {{interfaces: [wg0]}}, action: direct", f"{senders}, action: reject")
+
+
+ROOT = "from: {users: [0]}"
+FROM_LAN = replace(inbound(interface="lan0"), forwarded=True, exit="wg0")
+SIDECAR = specs.spec("sidecar: {mark: 0x77}")
+LAN_PROXY = host(f"{LAN}, {TPROXY}", name="b", proxy="{users: [5]}")
+
+
+@pytest.mark.parametrize(
+    ("loaded", "flow", "expected"),
+    [
+        ([kill_switch(LAN)], FROM_LAN, ("direct", "rules[0]")),
+        ([kill_switch(LAN)], replace(FROM_LAN, exit="wan"), ("rejected", "rules[1]")),
+        ([kill_switch(LAN), LAN_PROXY], FROM_LAN, ("rejected", "rules[1]")),
+        ([kill_switch(ROOT)], outbound(interface="wg0", state="INVALID"), ("dropped", "rules[0]")),
+        ([kill_switch(ROOT)], outbound("255.255.255.255", transport="udp"), ("direct", "rules")),
+        ([kill_switch(ROOT)], outbound(uid=None), ("direct", "rules")),
+        ([SIDECAR, LAN_PROXY], inbound(), ("inbound-proxy", "inbound.ports")),
+        ([SIDECAR, LAN_PROXY], outbound(uid=5), ("direct", "proxy.users")),
+        ([SIDECAR, LAN_PROXY], outbound(mark=0x53A), ("direct", "sidecar.mark")),
+        (
+            [host(f"{LAN}, to: {{ports: [80]}}, action: forward, address: 10.0.0.1")],
+            inbound(interface="lan0"),
+            ("redirected", "rules[0]"),
+        ),
+    ],
+)
+def test_the_specs_of_a_namespace_decide_together(loaded, flow, expected):
+    prediction = predict_intent(translate(loaded, Facts()), flow)
+    assert (prediction.disposition, prediction.reason) == expected
+
+
+@pytest.mark.parametrize(
+    ("senders", "sender", "is_spared"),
+    [
+        ("users: [0-9]", {}, True),
+        ("users: [0-9]", {"uid": 5}, False),
+        ("users: [0-9]", {"uid": 5, "transport": "udp"}, True),
+        ("users: [5]", {"uid": 5, "transport": "udp"}, False),
+        ("groups: [5]", {"gid": 5}, False),
+    ],
+)
+def test_a_vpns_mark_skips_the_proxy_only_under_a_rule_that_selects_root(senders, sender, is_spared):
+    spec = host(f"from: {{{senders}}}, {TPROXY}", proxy="{users: [99]}")
+    prediction = predict_intent(translate([spec], Facts(vpn_marks=(Mark(51820),))), outbound(mark=51820, **sender))
+    assert (prediction.disposition == "direct") == is_spared

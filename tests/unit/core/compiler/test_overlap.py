@@ -162,3 +162,42 @@ def test_the_search_agrees_with_trying_every_packet(seed):
         origins = {f"rules[{index}]" for index in range(len(spec.rules))}
         reported = {text.split(":")[0] for text in warnings(spec, [OWN]) if "can never match" in text}
         assert reported == {origin for origin in origins if (spec.name, origin) not in reached}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "packet"),
+    [
+        ("from: {users: [1-2000]}", "from: {groups: [1-2000]}", "uid 1000 with gid 1000 to 203.0.113.1 port 443"),
+        ("from: {users: [0]}", "from: {groups: [0]}, to: {ports: [1]}", "uid 0 with gid 0 to 203.0.113.1 port 1"),
+        (LAN, f"{LAN}, to: {{ports: [400-443]}}", "port 443"),
+        (LAN, "from: {cidrs: [0.0.0.0]}", "from 0.0.0.0 on lan0"),
+    ],
+)
+def test_the_example_is_the_most_ordinary_packet_that_both_take(first, second, packet):
+    (problem,) = overlaps(host(f"{first}, {TPROXY}"), host(f"{second}, {TPROXY}", name="b"))
+    assert packet in problem
+
+
+@pytest.mark.parametrize("address", ["10.0.0.1", "255.255.255.255"])
+def test_any_host_is_neither_this_one_nor_a_broadcast(address):
+    second = host(f"{LAN}, to: {{cidrs: [{address}]}}, {TPROXY}", name="b")
+    assert overlaps(host(f"{LAN}, {TPROXY}"), second, own=["10.0.0.1"]) == []
+
+
+@pytest.mark.parametrize(("count", "ending"), [(3, "and rules[2] (line 8);"), (4, "and 1 more;")])
+def test_a_warning_names_at_most_three_rules(count, ending):
+    port_lists = [*range(1, count + 1), f"1-{count}"]
+    (warning,) = warnings(host(*(f"{LAN}, to: {{ports: [{ports}]}}, {TPROXY}" for ports in port_lists)))
+    assert ending in warning
+
+
+def test_an_exemption_that_still_overrules_a_later_rule_is_useful():
+    assert (
+        warnings(host(f"{LAN}, {TPROXY}", "to: {ports: [22]}, action: direct", "from: {users: [1]}, action: reject"))
+        == []
+    )
+
+
+def test_a_rule_with_unknown_addresses_gets_no_warning():
+    spec = host(f"{LAN}, {TPROXY}", f"{LAN}, {TPROXY}")
+    assert unmatchable_rules(host_captures(spec, Facts()), spec.source, unknown=["rules[1]"]) == []

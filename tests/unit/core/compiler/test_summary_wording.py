@@ -134,3 +134,13 @@ def test_attached_networks_are_known_only_on_a_live_host():
     assert summarise(spec, Facts(attached=()))[-1].startswith("attached is now empty;")
     assert "only a live host knows" in container_notes(spec, FACTS)[0]
     assert container_notes(spec, live) == ()
+
+
+@pytest.mark.parametrize(
+    ("transport", "start"), [("udp", "UDP to 127.0.0.1:1 is"), ("all", "TCP and UDP to 127.0.0.1:1 are")]
+)
+def test_unwrap(transport, start):
+    spec = specs.host(
+        f"unwrap: [{{listen: '127.0.0.1:1', to: '127.0.0.1:2', trust: 127.0.0.1, transport: {transport}}}]"
+    )
+    assert summarise(spec, FACTS)[0] == f"{start} unwrapped and sent to 127.0.0.1:2"
