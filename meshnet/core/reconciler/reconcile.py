@@ -185,7 +185,7 @@ def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed:
     meshnet skips such entries, so that ``meshnet remove`` won't undo the other program's setting. ``managed`` holds the
     routing entries that meshnet added earlier.
     """
-    if isinstance(entry, PolicyRule) or entry in managed:
+    if isinstance(entry, PolicyRule):
         return False
     if is_localnet_marker(entry):
         return observed.route_localnet and not observed.managed.route_localnet

@@ -1,5 +1,6 @@
 """The Helm chart installs exactly what `meshnet cni manifests` prints."""
 
+import hashlib
 import json
 import re
 from pathlib import Path
@@ -141,3 +142,13 @@ def test_all_wrong_values_are_reported_together():
     with pytest.raises(UsageError) as caught:
         parse_pod_values("imagePullSecrets: [{nam: a}]\nresources: {cpu: {}}\npodLabels: {a: 1}\nx: 1", "values.yaml")
     assert len(caught.value.problems) == 4
+
+
+def test_the_settings_get_the_same_digest_as_from_helm():
+    """Otherwise, a move between the chart and the manifests would replace every agent."""
+    *_, settings, daemon_set = install_manifests(ClusterOptions(IMAGE))
+    text = settings["data"]["entry.json"]
+    assert text.startswith('{\n  "backend": '), "the layout of toPrettyJson"
+    (length,) = re.findall(r"sha256sum \| trunc (\d+)", (CHART / "templates/daemonset.yaml").read_text())
+    annotations = daemon_set["spec"]["template"]["metadata"]["annotations"]
+    assert annotations["cni.meshnet/settings"] == hashlib.sha256(text.encode()).hexdigest()[: int(length)]

@@ -59,10 +59,10 @@ class MemoryHost(KernelAccess):
     def _apply_routing(self, step: Step) -> None:
         for change in step.routing:
             exists = change.entry in self.routing[step.single_family]
-            if exists == (change.verb == "add"):
+            if exists == (change.verb != "del"):
                 raise ToolError(f"{change}: {'already exists' if exists else 'not found'}")
             entries = self.routing[step.single_family]
-            (entries.append if change.verb == "add" else entries.remove)(change.entry)
+            (entries.append if change.verb != "del" else entries.remove)(change.entry)
 
     def read_routing(self, family: Family) -> RoutingState:
         entries = self.routing[family]

@@ -228,3 +228,17 @@ def test_an_old_nft_is_refused_before_the_first_step(monkeypatch):
     host.fail_at = {1}
     with pytest.raises(ToolError, match="too old"):
         apply(host, Plan(nft=(NftTable("meshnet", (), ()),)))
+
+
+def test_a_failed_rollback_names_an_interruption():
+    host = MemoryHost()
+
+    class Interrupted(Transaction):
+        def run(self, plan, change_rules):
+            change_rules()
+            host.fail_at = {len(host.started_steps) + 1}
+            raise KeyboardInterrupt
+
+    with pytest.raises(ToolError, match="could not be rolled back") as caught:
+        apply(host, TPROXY, transaction=Interrupted())
+    assert caught.value.detail.startswith("KeyboardInterrupt\n")

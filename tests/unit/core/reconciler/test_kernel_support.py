@@ -4,15 +4,20 @@ import pytest
 
 from meshnet.core.kernel import modules
 from meshnet.core.kernel.netfilter import ipsets
-from meshnet.core.model.errors import BusyError, ToolError
+from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.features import LONG_LISTS
 from meshnet.core.model.plan import MIN_SET_ENTRIES, Plan
+from meshnet.core.model.rule_id import RuleId
 from meshnet.core.reconciler.kernel_support import fallback
 from meshnet.core.reconciler.kernel_support import refusals as refusals_module
 from meshnet.core.reconciler.kernel_support.fallback import refuses_clash_rules
 from meshnet.core.reconciler.kernel_support.gvisor import render_for_gvisor
 from meshnet.core.reconciler.kernel_support.refusals import explained, find_refusals
+from meshnet.core.rules.extensions.ports import Port
+from meshnet.core.rules.extensions.protocol import TCP
+from meshnet.core.rules.extensions.verdicts import Return
+from meshnet.core.rules.program import Program, SpecChain, SpecRule
 from tests.unit.core.compiler.compiling import program
 from tests.unit.core.reconciler.memory import LimitedHost, MemoryHost
 
@@ -125,3 +130,18 @@ def test_a_long_list_is_tried_as_an_ipset_except_on_gvisor(monkeypatch):
 def test_gvisor_gets_the_passthrough_address_without_a_marker_route():
     plan = render_for_gvisor(program("inbound: {mode: redirect, originalSource: false}"), BACKEND, traced=False)
     assert [entry.ip_object for entry in plan.routing] == ["addr"]
+
+
+def test_a_backend_that_cannot_express_the_rules_is_no_alternative(monkeypatch):
+    def refuse(*_):
+        raise UnsupportedError(["no such match"])
+
+    monkeypatch.setattr(fallback, "find_refusals", lambda *args: ["no"] if BACKEND in args else [])
+    monkeypatch.setattr(fallback, "render", refuse)
+    assert fallback.Failure(ToolError("refused"), MemoryHost(), program(), BACKEND, ()).alternative is None
+
+
+def test_gvisor_gets_the_ranges_around_a_negated_port():
+    rule = SpecRule(RuleId("nat.out.x"), (TCP, Port("destination", ((53, 53),), negated=True)), Return(), "")
+    plan = render_for_gvisor(Program("a", (4,), (SpecChain("nat", "MESHNET_A", (rule,)),)), BACKEND, traced=False)
+    assert list(plan.rules()) == [f"-p tcp -m tcp --dport {ports} -j RETURN" for ports in ("0:52", "54:65535")]

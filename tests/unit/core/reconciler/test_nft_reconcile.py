@@ -145,3 +145,10 @@ def test_name_of_a_foreign_table_is_rejected():
     with pytest.raises(ToolError, match="not created by meshnet"):
         changes([TABLE], foreign_nft_tables=["meshnet"])
     assert changes([], foreign_nft_tables=["meshnet"]).empty
+
+
+def test_a_new_set_is_filled_once_before_the_rules_that_use_it():
+    old = NftTable("meshnet", (), (NftChain("nat_output", BASE_DECLARATION, ("drop",)),))
+    fill, write = changes([TABLE], [old]).steps
+    assert "90-95" in fill.text
+    assert "90-95" not in write.text

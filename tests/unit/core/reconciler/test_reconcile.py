@@ -237,3 +237,8 @@ def test_route_localnet_of_an_older_release_is_replaced_without_exposing_localho
     assert "route del local 127.0.0.0/8" in delete_marker.script
     assert [step.tool for step in reconcile(Plan(), old).steps] == ["sysctl", "restore", "ip"]
     assert [step.tool for step in reconcile(old_plan, Observed()).steps] == ["ip", "restore", "sysctl"]  # a rollback
+
+
+def test_remove_destroys_the_last_ipset():
+    installed = Plan(sets=(SetText("MESHNET_A", "hash:net", 4, ()),))
+    assert reconcile(Plan(), Observed(installed)).differences == ("- ipset MESHNET_A",)

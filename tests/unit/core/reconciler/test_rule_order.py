@@ -3,7 +3,7 @@
 import pytest
 
 from meshnet.core.model.names import LAST_NAT_CHAIN
-from meshnet.core.model.plan import APPENDED, ChainText, EntryText, Observed, Plan, TableText
+from meshnet.core.model.plan import APPENDED, ChainText, EarlierRule, EntryText, Observed, Plan, TableText
 from meshnet.core.reconciler.apply import apply, pending_changes
 from meshnet.core.reconciler.mode_switch import merge_iptables
 from meshnet.core.reconciler.reconcile import reconcile
@@ -65,6 +65,13 @@ def test_an_entry_moves_only_if_foreign_rules_get_in_its_way(chain, position, in
     remarks = [line.partition(" # ")[2] for line in apply(host, planned).differences]
     assert remarks == ([remark] if remark else [])
     assert pending_changes(host, planned).empty
+
+
+@pytest.mark.parametrize(("hook", "is_displaced"), [("PREROUTING", True), ("OUTPUT", False)])
+def test_one_foreign_rule_displaces_only_the_entry_in_its_own_chain(hook, is_displaced):
+    installed = Plan((table("nat", "MESHNET_A", position=2),))
+    observed = Observed(installed, earlier_rules=(EarlierRule(BACKEND, 4, "nat", hook, 1, "-j ACCEPT"),))
+    assert bool(reconcile(plan(nat="A"), observed).steps) == is_displaced
 
 
 def test_a_changed_entry_is_replaced():

@@ -6,7 +6,7 @@ from meshnet.core.kernel import modules, netns
 from meshnet.core.kernel.netfilter import detect
 from meshnet.core.model.errors import PermissionMissing, ToolError, UnsupportedError
 from meshnet.core.model.facts import Facts
-from meshnet.core.model.plan import Plan
+from meshnet.core.model.plan import Plan, TableText
 from meshnet.core.reconciler import session as module
 from meshnet.core.reconciler.kernel_support import fallback
 from meshnet.core.reconciler.session import CLASH_WARNING, Session, xtables_adapter
@@ -120,3 +120,11 @@ def test_when_a_hidden_table_matters(backend, chains, options, is_problem):
     dump = detect.VariantState("nft", True, text=f"# Table `nat' is incompatible\n{chains}")
     problems = iptables_problems([detect.FamilyState(4, (dump,))], PLANS[backend, "redirect"], **options)
     assert ("iptables-nft-save cannot list table nat" in problems) == is_problem
+
+
+def test_libiptc_stands_in_only_for_a_broken_legacy_tool():
+    dumps = tuple(detect.VariantState(variant, True, problem="it crashed") for variant in ("nft", "legacy"))
+    plan = Plan((TableText(4, "nat", (), (), "libiptc"),))
+    assert list(iptables_problems([detect.FamilyState(4, dumps)], plan, any_backend=False)) == [
+        "iptables-nft-save failed"
+    ]

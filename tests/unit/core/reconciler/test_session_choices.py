@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from meshnet.core.compiler.pipeline import compile_spec
 from meshnet.core.kernel import early_demux as sysctl
 from meshnet.core.kernel import host_facts, modules, netns, node
 from meshnet.core.kernel.netfilter import detect, ipsets
@@ -23,6 +24,7 @@ from meshnet.core.reconciler.conntrack import first_seal
 from meshnet.core.reconciler.kernel_support import early_demux, fallback
 from meshnet.core.reconciler.session import NO_IPV6_ROUTES, Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
+from meshnet.core.render.plan import render
 from tests.netns.rigging import specs
 from tests.unit.core.compiler.short_hosts import LAN, TPROXY, host
 from tests.unit.core.reconciler.memory import LimitedHost, MemoryHost
@@ -266,3 +268,32 @@ def test_rewriting_addresses_is_considered_only_where_it_helps(machine, monkeypa
     machine.facts = replace(machine.facts, has_docker_bridge=has_docker)
     compiled(OUTBOUND_ONLY, backend)
     assert len(questions) == asks
+
+
+def test_a_plan_with_routes_is_not_repeated_under_systemd(machine):
+    reusable = []
+    with open_session() as session:
+        session.on_reusable_plan = reusable.append
+        session.apply(POD)
+        machine.has_systemd = True
+        assert session.repeat(*reusable) is None
+
+
+def test_gvisor_is_not_searched_for_missing_modules(machine, monkeypatch):
+    monkeypatch.setattr(module, "is_gvisor", lambda: True)
+    monkeypatch.setattr(modules, "culprits", list)
+    machine.kernels[LEGACY] = LimitedHost("-m owner")
+    with open_session() as session, pytest.raises(ToolError, match=r"^refused"):
+        session.apply(OUTBOUND_ONLY)
+
+
+def test_a_pod_from_0_2_0_is_recognised_on_a_kernel_without_the_demux_fix(machine, monkeypatch):
+    machine.linux = (6, 1)
+    monkeypatch.setattr(early_demux, "_has_fix", False)
+    monkeypatch.setattr(sysctl, "is_enabled", lambda: True)
+    monkeypatch.setattr(sysctl, "is_writable", lambda: True)
+    spec = specs.spec("inbound: {mode: redirect}\ndns: {capture: all}")
+    old_facts = replace(machine.facts, has_clash_modules=False, zones_tcp_queries=True)
+    with open_session() as session:
+        session.apply_plan(render(compile_spec(spec, old_facts), LEGACY))
+        assert session.lacks_only_clash_rules(spec)

@@ -5,7 +5,8 @@ import pytest
 from meshnet.core.kernel import debug, early_demux, localnet
 from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.plan import Plan, Step
-from meshnet.core.model.routing import Route, early_demux_marker
+from meshnet.core.model.routing import Route, early_demux_marker, protect_from_networkd
+from meshnet.core.model.value import replace
 from meshnet.core.reconciler.apply import apply, pending_changes
 from tests.unit.core.reconciler.memory import MemoryHost
 
@@ -27,15 +28,17 @@ def sysctls(monkeypatch):
 
 
 @both_sysctls
-@pytest.mark.parametrize("original", [True, False])
-def test_remove_restores_the_original_value(sysctls, plan, name, needed, original):
+def test_remove_restores_the_original_value_even_if_the_marker_was_replaced(sysctls, plan, name, needed):
     host = MemoryHost()
-    sysctls[name] = original
-    apply(host, plan)
-    assert sysctls[name] == needed
-    assert pending_changes(host, plan).empty
-    apply(host, Plan())
-    assert sysctls[name] == original
+    under_systemd = replace(plan, routing=protect_from_networkd(plan.routing, use_next_hops=False))
+    for original in (True, False):
+        sysctls[name] = original
+        for version in (plan, under_systemd):
+            apply(host, version)
+            assert sysctls[name] == needed
+            assert pending_changes(host, version).empty
+        apply(host, Plan())
+        assert sysctls[name] == original
 
 
 @both_sysctls

@@ -161,7 +161,7 @@ def test_only_the_udp_flows_of_meshnets_proxy_move_when_it_gets_local_senders(fl
     flows += [own, *others]
     host = MemoryHost()
     host.conntrack_entries = (Entry(4, UDP, 9, 9, 0, 0, 0, 0, b"", b""),)
-    old = host_plan("from: {users: [1]}, action: tproxy, port: 9", proxy="{users: [5]}")
+    old = host_plan("from: {users: [1]}, transport: udp, action: redirect, port: 9", proxy="{users: [5]}")
     new = host_plan("from: {users: [1]}, to: {domains: [a.test]}, transport: all, action: proxy")
     delete_stale_entries(host, old, new)
     assert flows == [replace(own, zones=(ZONE_SIDECAR, 0)), *others]

@@ -182,3 +182,9 @@ def test_words_in_comments_and_negated_matches_do_not_count():
 def test_only_valid_ports_are_read_from_a_drained_rule(text, ports):
     chain = ChainText("MESHNET_X", (f'-m comment --comment "meshnet:drained.{text}" -j RETURN',))
     assert connection_matcher(Plan((TableText(4, "nat", (chain,), ()),))).ports == ports
+
+
+def test_a_foreign_rule_in_meshnets_chain_identifies_no_connection():
+    rules = ("-m connmark --mark 0x7 -j CONNMARK --restore-mark", "-m connlabel --label 7 -j MARK --set-xmark 0x7/0xff")
+    matcher = connection_matcher(Plan((TableText(4, "mangle", (ChainText("MESHNET_X", rules),), ()),)))
+    assert matcher.marks == matcher.labels == frozenset()
