@@ -12,7 +12,10 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
+
+#include "siblings.h"
 
 #define QUEUE_DIRECTORY "/run/meshnet-cni"
 #define QUEUE_FILE QUEUE_DIRECTORY "/.queue"
@@ -25,6 +28,12 @@
 #ifndef QUEUE_SECONDS
 #define QUEUE_SECONDS 100
 #endif
+
+/* Another plugin may hang, so a request that is this old no longer waits for any. */
+#ifndef YIELD_SECONDS
+#define YIELD_SECONDS 30
+#endif
+#define POLL_MICROSECONDS 500000
 
 struct memory_limit {
     unsigned long long bytes;
@@ -102,6 +111,37 @@ static void give_up(const char *verb)
     exit(1);
 }
 
+/* Returns when this process has one of the slots, or exits if that takes too long. */
+static void take_slot(int fd, off_t first_slot, int slots, const char *verb)
+{
+    for (int slot = 0; slot < slots; slot++) {
+        if (lock_slot(fd, F_SETLK, first_slot + slot) == 0)
+            return;
+    }
+
+    struct sigaction action = {.sa_handler = interrupt_wait};
+    sigaction(SIGALRM, &action, NULL);
+    alarm(QUEUE_SECONDS);
+    if (lock_slot(fd, F_SETLKW, first_slot + getpid() % slots) != 0 && errno == EINTR)
+        give_up(verb);
+    alarm(0);
+}
+
+static time_t now(void)
+{
+    struct timespec moment;
+    clock_gettime(CLOCK_MONOTONIC, &moment);
+    return moment.tv_sec;
+}
+
+/* Waits while other plugins have a backlog. They have no queue, and share the cgroup's CPU limit with this request.
+ * If it slowed them down, enough of them would pile up to fill the cgroup's memory. */
+static void yield_to_other_plugins(int slots, time_t deadline)
+{
+    while (now() < deadline && count_other_plugins() > slots)
+        usleep(POLL_MICROSECONDS);
+}
+
 /* Returns when this request may start. Without a usable queue file, that is at once. */
 static void wait_for_slot(const char *verb)
 {
@@ -117,15 +157,7 @@ static void wait_for_slot(const char *verb)
     if (fd < 0)
         return;
     setenv("MESHNET_CNI_QUEUED", "1", 1);
-    for (int slot = 0; slot < slots; slot++) {
-        if (lock_slot(fd, F_SETLK, first_slot + slot) == 0)
-            return;
-    }
-
-    struct sigaction action = {.sa_handler = interrupt_wait};
-    sigaction(SIGALRM, &action, NULL);
-    alarm(QUEUE_SECONDS);
-    if (lock_slot(fd, F_SETLKW, first_slot + getpid() % slots) != 0 && errno == EINTR)
-        give_up(verb);
-    alarm(0);
+    time_t arrival = now();
+    take_slot(fd, first_slot, slots, verb);
+    yield_to_other_plugins(slots, arrival + YIELD_SECONDS);
 }
