@@ -55,7 +55,9 @@ def with_true_elements(text: str, raw: RawSet) -> str:
     if table is None:
         return text
     if raw.position is None:
-        declaration = re.compile(rf"(?m)^\tset \S+ \{{ # handle {raw.handle}\n[^{{}}]*elements = (\{{[^{{}}]*\}})")
+        declaration = re.compile(
+            rf"(?m)^\t(?:set|map) \S+ \{{ # handle {raw.handle}\n[^{{}}]*elements = (\{{[^{{}}]*\}})"
+        )
         match = declaration.search(text, *table.span())
     else:
         rule = re.compile(rf"(?m)^\t\t.* # handle {raw.handle}$").search(text, *table.span())

@@ -67,8 +67,75 @@ def test_the_prediction_agrees_with_the_kernel(name, flags, field, keys, is_inte
             (NEW_ELEMENTS, [(2, name), (4, 1), (3, elements)]),
             (NEW_RULE, [(2, "out"), (4, [(1, [(1, kind), (2, data)]) for kind, data in parts])]),
         )
-        assert is_dropped(host, 1000)
-        for uid in (1000, 1001, 1256):
-            packet = meshnet.Packet(direction="out", dst=SERVER[4], dport=9, uid=uid)
-            explanation = meshnet.explain(packet=packet, netns=f"/proc/{os.getpid()}/fd/{host.fd}")
-            assert explanation.result == ("dropped" if is_dropped(host, uid) else "direct")
+        assert_agreement(host)
+
+
+def predict(host, uid):
+    packet = meshnet.Packet(direction="out", dst=SERVER[4], dport=9, uid=uid)
+    return meshnet.explain(packet=packet, netns=f"/proc/{os.getpid()}/fd/{host.fd}").result
+
+
+def assert_agreement(host):
+    assert is_dropped(host, 1000)
+    for uid in (1000, 1001, 1256):
+        assert predict(host, uid) == ("dropped" if is_dropped(host, uid) else "direct")
+
+
+def meta(key):
+    return "meta", [(1, 1), (2, key)]
+
+
+def native(*numbers):
+    return [struct.pack("I", number) for number in numbers]
+
+
+def padded(*names):
+    return [name.ljust(16, b"\0") for name in names]
+
+
+DESTINATION = ("payload", [(1, 1), (2, 1), (3, 16), (4, 4)])
+MAP_KEYS = {  # what loads the key, its type, and one key or the edges of an interval
+    "uid": (meta(10), 24, native(1000)),
+    "uids": (meta(10), 24, native(1000, 1001)),
+    "name": (meta(7), 41, padded(b"wan0")),
+    "prefix": (meta(7), 41, padded(b"wan", b"wao")),
+    "state": (("ct", [(1, 1), (2, 0)]), 26, native(8)),
+    "addresses": (DESTINATION, 7, [socket.inet_aton(SERVER[4]), socket.inet_aton("223.0.0.0")]),
+}
+
+
+def write_map(host, load, key_type, keys, *, is_named, sets_mark):
+    """Write a map that gets its packets dropped, by a jump or by a mark."""
+    run(
+        host,
+        "nft",
+        "flush ruleset; table inet t { chain out { type filter hook output priority 0; }; chain stop { drop; }; "
+        "chain later { type filter hook output priority 1; meta mark 7 drop; }; }",
+    )
+    name, flags = ("named", 8) if is_named else ("__map%d", 11)
+    data_type = [(6, 19), (7, 4)] if sets_mark else [(6, -256)]
+    data = (1, native(7)[0]) if sets_mark else (2, [(1, -3), (2, "stop")])
+    elements = [(1, [(1, [(1, key)]), (3, 1) if index else (2, [data])]) for index, key in enumerate(keys)]
+    is_ipv4 = [meta(15), ("cmp", [(1, 1), (2, 0), (3, [(1, b"\2")])])]
+    parts = [*is_ipv4, load, ("lookup", [(1, name), (2, 1), (3, int(sets_mark)), (4, 1)])]
+    parts += [("meta", [(2, 3), (3, 1)])] * sets_mark
+    write(
+        host,
+        (NEW_SET, [(2, name), (3, flags | 4 * len(keys[1:])), (4, key_type), (5, len(keys[0])), *data_type, (10, 1)]),
+        (NEW_ELEMENTS, [(2, name), (4, 1), (3, elements)]),
+        (NEW_RULE, [(2, "out"), (4, [(1, [(1, kind), (2, data)]) for kind, data in parts])]),
+    )
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+@pytest.mark.parametrize("sets_mark", [True, False])
+def test_maps(is_named, sets_mark):
+    with contextlib.ExitStack() as stack:
+        host = GatewaySite(stack, "nftables").host
+        with host.entered():
+            by_index = (meta(5), 20, native(socket.if_nametoindex("wan0")))
+        for key in (*MAP_KEYS.values(), by_index):
+            write_map(host, *key, is_named=is_named, sets_mark=sets_mark)
+            assert_agreement(host)
+        write_map(host, meta(7), 41, padded(b"a", b"z"), is_named=is_named, sets_mark=sets_mark)
+        assert predict(host, 1000) == "undecided"
