@@ -47,6 +47,6 @@ def test_random_faults():
     for router in ROUTERS:
         with working_site(router) as site:
             trials += [run_trial(site, f"{SEED} {router}-{number}") for number in range(DRAWS_FOR_EACH)]
-    assert [str(trial) for trial in trials if trial.opened or trial.uncured] == []
+    assert [str(trial) for trial in trials if trial.opened or trial.uncured or trial.wrong_cells] == []
     missed = [str(trial) for trial in trials if not trial.is_named]
     assert len(missed) <= 0.1 * len(trials), "\n".join(missed)

@@ -34,7 +34,8 @@ def wrong_nat(site, state, rng):
     rule = rng.choice([rule for rule in router.rules if rule.table == "nat"])
     pattern = router.position(rule)
     if rule.target[0] == "dnat":
-        rule.target[rng.choice((1, 2))] += "1"
+        part = rng.choice((1, 2))  # the address or the port
+        rule.target[part] = rule.target[part][:-1] + "7"
     else:
         rule.conditions["oif"] = rng.choice(("eth9", "wg0"))
     return rule.text(site.family), pattern

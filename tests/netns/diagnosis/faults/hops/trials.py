@@ -49,6 +49,7 @@ def run_trial(site, name):
     diagnosis = ask(site, probe, watch=1, on_watching=lambda: site.connect([probe]))
     cause = next((finding for finding in diagnosis.with_severity("error", "warning") if not finding.is_timeline), None)
     trial = Trial(name, change, diagnosis.text(), bool(re.search(pattern, str(cause), re.DOTALL)))
+    trial.wrong_cells = [f"it fails, but doctor says: {path}" for path in diagnosis.checked if path.result == "works"]
     if cause and cause.commands:
         site.run_fix(cause.commands)
         after = site.connect((*WANTED, *UNWANTED))
