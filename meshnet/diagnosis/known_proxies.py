@@ -25,6 +25,7 @@ class Traits:
     is_resolver: bool = False
     mark_setting: str = ""  # where its configuration sets the mark of its connections
     for_tproxy: str = ""  # how to get a transparent listener
+    past_tun: str = "bind its connections to the uplink"  # how to keep them out of its own TUN device
 
 
 KNOWN_PROXIES = {
@@ -48,12 +49,14 @@ KNOWN_PROXIES = {
             "use an inbound of type redirect (for REDIRECT) or tproxy (for TPROXY)",
             mark_setting="route.default_mark",
             for_tproxy="change the inbound's type to tproxy",
+            past_tun="set route.auto_detect_interface to true",
         ),
         "clash mihomo clash-meta": Traits(
             "send traffic to redir-port (for REDIRECT) or tproxy-port (for TPROXY)",
             picks_reply_address=True,
             mark_setting="routing-mark",
             for_tproxy="make that port its tproxy-port",
+            past_tun="set tun.auto-detect-interface to true",
         ),
         "tor": Traits("add a TransPort, and send traffic there", sets_marks=False),
         "privoxy": Traits("set accept-intercepted-requests 1", sets_marks=False),
@@ -78,6 +81,12 @@ WEB_SERVERS = ("nginx", "openresty")
 """Only their configuration tells whether they are the application."""
 
 OTHER_RELAYS = ("haproxy", "socat", "docker-proxy", "rinetd", "ssh", "stunnel", "stunnel4", "traefik", "go-mmproxy")
+
+TUN_PROXIES = ("sing-box", "clash", "mihomo", "clash-meta", "xray", "tun2socks", "hev-socks5-tunn", "badvpn-tun2sock")
+"""They end the connections that enter their TUN device. A VPN passes the packets on."""
+
+ROAMING_VPNS = ("tailscaled", "wireguard-go")
+"""Their peers accept a reply from any address."""
 
 
 def is_relay(process: Process | None) -> bool:

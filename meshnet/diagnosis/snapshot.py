@@ -46,6 +46,7 @@ class InterfaceInfo:
     name: str
     kind: str
     mtu: int
+    is_up: bool = True
 
 
 @dataclass(frozen=True, slots=True)

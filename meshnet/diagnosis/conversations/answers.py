@@ -11,6 +11,8 @@ from meshnet.core.model.observed.sockets import ListeningSocket, Process
 from meshnet.core.model.value import replace
 from meshnet.core.rules.conversation import ConversationTrace, Evidence, ProxyModel
 from meshnet.core.rules.extensions.nat import Translate
+from meshnet.core.rules.extensions.protocol import Protocol
+from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.match import Match
 from meshnet.core.rules.packet import Packet
 from meshnet.core.rules.stops import Stop
@@ -26,7 +28,7 @@ from meshnet.diagnosis.conversations.capture_rules import (
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener, is_privileged, listener_mode, proxy_models
 from meshnet.diagnosis.conversations.questions import Question
 from meshnet.diagnosis.conversations.system import APPLICATION_ID, System
-from meshnet.diagnosis.known_proxies import traits_of
+from meshnet.diagnosis.known_proxies import ROAMING_VPNS, traits_of
 from meshnet.diagnosis.mutual_tls import PortTls
 from meshnet.simulate.choices import outcomes
 from meshnet.simulate.conversation import simulate_connection
@@ -150,6 +152,18 @@ class Answer:
         return position(self.blocker) if self.blocker else None
 
     @property
+    def barrier(self) -> tuple[str, str, int] | None:
+        """The blocker's position. A chain's rules that only choose how to reject each protocol count as one."""
+        blocker = self.blocker
+        if blocker and isinstance(blocker.target, Reject) and self.is_blocked_in_general:
+            return blocker.table, blocker.chain, 0
+        return self.blocker_position
+
+    @property
+    def is_blocked_in_general(self) -> bool:
+        return self.blocker is not None and all(isinstance(match, Protocol) for match in conditions(self.blocker))
+
+    @property
     def recaptured(self) -> Trace | None:
         """The proxy's own first packet, if a rule captures it."""
         return next(filter(capturing_hop, self.onward), None)
@@ -244,6 +258,7 @@ def with_plain_udp_replies(system: System, working: Answer) -> Answer:
         for socket in system.sockets
         if socket.transport == "udp" and socket.address is None and not socket.transparent
         if not traits_of(socket.process).picks_reply_address
+        if not (socket.process and socket.process.name in ROAMING_VPNS)
     ]
     _answer(system, working.question)  # sets the listeners
     conversation = simulate_connection(system.pod, working.question.flow, working.way, plain_udp_ports=ports)

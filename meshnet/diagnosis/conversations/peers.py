@@ -35,6 +35,7 @@ class Departure:
     port: int
     link: str
     next_hop: int
+    is_published: bool = False
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,8 @@ def next_hop(trace: Trace) -> int:
 def departure(entry: Answer) -> Departure:
     """Return the conversation's last request. Its link is empty if it stays on this host."""
     trace = entry.last_request
-    return Departure(_transport(entry.flow), trace.source, trace.destination, trace.port, trace.link, next_hop(trace))
+    endpoints = (trace.source, trace.destination, trace.port)
+    return Departure(_transport(entry.flow), *endpoints, trace.link, next_hop(trace), trace.redirected)
 
 
 def _transport(flow: Flow) -> Transport:
@@ -96,7 +98,7 @@ def _transport(flow: Flow) -> Transport:
 def server_side(system: System, request: Departure) -> Peer | None:
     """Return the attached namespace that receives a request."""
     symptom = Symptom(system.family, request.transport, request.destination, request.port, request.source)
-    peer = _find_peer(system, request.link, request.next_hop, symptom)
+    peer = _find_peer(system, request.link, request.next_hop, replace(symptom, is_published=request.is_published))
     return None if peer is None or peer.system.routing.is_local(request.source) else peer
 
 

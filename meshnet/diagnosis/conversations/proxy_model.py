@@ -13,8 +13,9 @@ from meshnet.core.rules.extensions.addrtype import AddressType
 from meshnet.core.rules.extensions.connmark import restores_mark, saves_mark
 from meshnet.core.rules.extensions.ports import Port
 from meshnet.diagnosis.conversations.capture_rules import conditions, of_kind
+from meshnet.diagnosis.conversations.loops import looped_through_rule
 from meshnet.diagnosis.conversations.questions import Question, is_same_program
-from meshnet.diagnosis.conversations.symptoms import has_caught_itself, observed_relay
+from meshnet.diagnosis.conversations.symptoms import observed_relay
 from meshnet.diagnosis.conversations.system import LOCALHOST, System, parse_own_family
 from meshnet.diagnosis.envoy import EnvoyListener, ListenerMode
 from meshnet.diagnosis.known_proxies import traits_of
@@ -197,7 +198,7 @@ def _possible_marks(system: System, socket: ListeningSocket) -> list[int]:
     if configured and configured.onward_marks:
         return list(configured.onward_marks)
     is_own = any(socket.port in proxy.ports for proxy in system.snapshot.proxy_health)
-    if not is_own and has_caught_itself(system, socket, _fixed_upstreams(system, configured) if configured else ()):
+    if not is_own and looped_through_rule(system, socket, _fixed_upstreams(system, configured) if configured else ()):
         return [0]
     # Where the proxy is known by its user, the mark for replies is not meant for its other connections.
     reserved = system.return_marks if system.owner_ids else []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.observed.sockets import ListeningSocket
@@ -14,9 +14,6 @@ from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.conversations.capture_rules import changes_destination, of_kind
 from meshnet.diagnosis.conversations.questions import Question, ask, behind_front, front_questions, sent_by
 from meshnet.diagnosis.conversations.system import APPLICATION_ID, System
-
-LOOPED = 100
-"""So many connections to one server are taken for a loop, if the proxy has passed none of them on."""
 
 
 def evidence_questions(system: System) -> Iterator[Question]:
@@ -169,16 +166,6 @@ def _is_reproduced(system: System, attempt: Attempt, flow: Flow) -> bool:
     is_translated &= (trace.destination, trace.port) != (flow.destination, flow.port)
     recorded = (attempt.is_redirected, attempt.seen_as != attempt.source)
     return trace.end in ("delivered", "left", "forwarded") and (is_translated, trace.source != flow.source) == recorded
-
-
-def has_caught_itself(system: System, socket: ListeningSocket, relays: Collection[tuple[int, int]]) -> bool:
-    """Return whether conntrack shows a proxy's own connections redirected to it, and none that got out."""
-    kind = (system.family, socket.transport)
-    attempts = (attempt for attempt in system.snapshot.traffic if (attempt.family, attempt.transport) == kind)
-    local = [attempt for attempt in attempts if system.routing.is_local(attempt.source)]
-    caught = (attempt for attempt in local if attempt.is_redirected and attempt.server_port == socket.port)
-    is_own = any(attempt.count >= LOOPED or (attempt.destination, attempt.port) in relays for attempt in caught)
-    return is_own and all(attempt.is_redirected or not system.is_external(attempt.destination) for attempt in local)
 
 
 def observed_relay(system: System, socket: ListeningSocket) -> tuple[int, int] | None:

@@ -12,7 +12,7 @@ from meshnet.core.model.flow import Flow, FlowTransport
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.observed.network import Address, Listener, NetworkConfig
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
-from meshnet.core.model.routing import PolicyRule, Route
+from meshnet.core.model.routing import MAIN_TABLE, PolicyRule, Route
 from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.cgroup import InCgroup
 from meshnet.core.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
@@ -42,6 +42,7 @@ from meshnet.diagnosis.conversations.capture_rules import (
     targets,
 )
 from meshnet.diagnosis.doctor.report import RuleLocation, locate_rule
+from meshnet.diagnosis.known_proxies import TUN_PROXIES
 from meshnet.diagnosis.mesh import OWN_PROTOCOLS, Mesh, detect_mesh
 from meshnet.diagnosis.pod import FAMILIES, PodSettings, passthrough_address, proxy_ports, with_listeners
 from meshnet.diagnosis.snapshot import Snapshot
@@ -130,6 +131,11 @@ class System:
         """The program behind each TUN device."""
         return {device.name: device.owner for device in self.snapshot.tun_devices}
 
+    @cached_property
+    def tun_proxies(self) -> dict[str, Process]:
+        """The TUN devices behind which a proxy ends each connection, with that proxy."""
+        return {name: owner for name, owner in self.tun_owners.items() if owner.name in TUN_PROXIES}
+
     def is_answered_directly(self, flow: Flow, trace: Trace) -> bool:
         """Return whether DNAT sends a client to its own neighbour, whose reply then isn't translated back."""
         link = self.network.link(trace.link)
@@ -178,7 +184,7 @@ class System:
     def reply_routes(self) -> list[Route]:
         """The default routes of ``routing.replyInterfaces`` and ``routing.replyVia``."""
         own = (route for route in self.routes if route.protocol in OWN_PROTOCOLS and route.destination.covers_all)
-        return [route for route in own if route.device in self.addresses]
+        return [route for route in own if route.device in self.addresses and route.table != MAIN_TABLE]
 
     @cached_property
     def first_link(self) -> str:

@@ -11,7 +11,7 @@ from meshnet.core.rules.extensions.nat import Translate
 from meshnet.diagnosis.conversations.assumed_network import assume_systems, localnet_values
 from meshnet.diagnosis.conversations.capture_rules import of_kind, proxy_target
 from meshnet.diagnosis.conversations.proxy_model import describe_proxy
-from meshnet.diagnosis.conversations.roles import is_plain_server
+from meshnet.diagnosis.conversations.roles import is_known_proxy, is_plain_server
 from meshnet.diagnosis.conversations.system import System, live_systems
 from meshnet.diagnosis.doctor.checks.conntrack_size import check_conntrack_usage
 from meshnet.diagnosis.doctor.checks.docker_dns import check_docker_dns
@@ -231,11 +231,14 @@ def _describe_setup(verdicts: Sequence[FindingCollector]) -> str:
     processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]
     if system.mesh is None and not modes:
         return f"no redirection, {_name_proxy(system, processes)}" if processes else ""
+    listeners = [(verdict.system, entry.proxy) for verdict in verdicts for entry in verdict.answers if entry.proxy]
+    is_unproven = bool(listeners) and not any(is_known_proxy(*listener) for listener in listeners)
+    role = "listener" if is_unproven else "proxy"
     origin = system.mesh.display_name if system.mesh else "rules of unknown origin"
-    return ", ".join((origin, " and ".join(modes) or "no redirection", _name_proxy(system, processes)))
+    return ", ".join((origin, " and ".join(modes) or "no redirection", _name_proxy(system, processes, role)))
 
 
-def _name_proxy(system: System, processes: list[Process | None]) -> str:
+def _name_proxy(system: System, processes: list[Process | None], role: str = "proxy") -> str:
     """None stands for the unseen owner of a socket. A resolver is named only if nothing else is missing."""
     if not processes:
         return "no proxy running"
@@ -243,4 +246,4 @@ def _name_proxy(system: System, processes: list[Process | None]) -> str:
     if unserved and all(traits_of(process).is_resolver for process in processes):
         return f"no proxy on port {min(unserved)}"
     process = min(filter(None, processes), key=lambda program: traits_of(program).is_resolver, default=None)
-    return f"proxy {process.name} (uid {process.uid})" if process else "proxy outside of this namespace"
+    return f"{role} {process.name} (uid {process.uid})" if process else f"{role} outside of this namespace"

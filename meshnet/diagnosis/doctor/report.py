@@ -170,6 +170,7 @@ class CheckedPath:
     ``remark``: why a failure is no problem, or what a success takes for granted.
     ``assumed``: the proxy's onward connection, or the rest of the path to the server, was inferred.
     ``tunnel``: the TUN device that takes the connection, and the program behind it.
+    ``listener``: the program on ``proxy_port``, if nothing shows that it is a proxy.
     ``outcome``: what was seen, if that is no plain success, such as "connected" or "answered with 503".
     ``is_faultless``: nothing went wrong, although no exchange was seen to succeed.
     """
@@ -191,6 +192,7 @@ class CheckedPath:
     outcome: str = ""
     is_faultless: bool = False
     tunnel: str = ""
+    listener: str = ""
 
     def is_on_map(self) -> bool:
         return self.result == "works" and not (self.proxy_port or self.reply_via or self.remark)
@@ -205,7 +207,9 @@ class CheckedPath:
             verdict = self.result
         is_unsure = self.basis == "observed" and not (self.app_sees or self.server_sees)
         text = f"{verdict} ({self.basis}): {self.direction} {self.transport} {self.source} > {self.destination}"
-        if self.proxy_port:
+        if self.listener:
+            text += f" redirected to port {self.proxy_port} of {printable(self.listener)}"
+        elif self.proxy_port:
             text += f" via proxy port {self.proxy_port}" + (f" to {self.backend}" if self.backend else "")
         elif self.result == "works" and self.reply_via:
             text += f" with replies via {self.reply_via}"

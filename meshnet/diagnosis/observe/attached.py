@@ -16,7 +16,7 @@ from meshnet.diagnosis.conversations.peers import wanted_peers
 from meshnet.diagnosis.conversations.system import live_systems
 from meshnet.diagnosis.observe.active_rules import read_rule_dumps
 from meshnet.diagnosis.observe.host import read_network_config
-from meshnet.diagnosis.observe.namespace import MAX_ATTACHED, AttachedObservation
+from meshnet.diagnosis.observe.namespace import MAX_ATTACHED, AttachedObservation, read_silent_neighbours
 from meshnet.diagnosis.observe.processes import read_programs
 from meshnet.diagnosis.observe.recording.containers import all_namespaces
 from meshnet.diagnosis.pod import PodSettings
@@ -77,7 +77,9 @@ def _read_if_wanted(
     if any(gap.kind == "sockets" for gap in programs.unseen):
         return None
     dumps = read_rule_dumps(other)
-    return AttachedObservation(other.ref, name, own_links, inner_links, dumps, read_network_config(other), programs)
+    network = read_network_config(other)
+    silent = read_silent_neighbours(other, {family for family, _ in wanted})
+    return AttachedObservation(other.ref, name, own_links, inner_links, dumps, network, programs, silent)
 
 
 def _links_into(namespace: Namespace, other: Namespace) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from meshnet.core.kernel.links import read_sysctl
 from meshnet.core.kernel.netlink.neighbours import silent_neighbours
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
 from meshnet.core.kernel.tun import find_tun_owners
-from meshnet.core.model.cidr import LOOPBACK
+from meshnet.core.model.cidr import LOOPBACK, Family
 from meshnet.core.model.errors import MeshnetError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.observed.health import MAX_MISSING_SENDERS, MissingSender, ProxyHealth
@@ -96,6 +96,7 @@ class AttachedObservation:
     dumps: RuleDumps
     network: NetworkConfig
     programs: Programs
+    silent_neighbours: tuple[Neighbour, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +171,9 @@ def observe_namespace(
         first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
         tun_devices=_tun_devices(dumps, programs),
-        silent_neighbours=_silent_neighbours(namespace, programs),
+        silent_neighbours=read_silent_neighbours(
+            namespace, {attempt.family for attempt in programs.traffic if attempt.has_failed}
+        ),
     )
     return replace(observation, passed_rules=_passed_rules(namespace, stored, observation))
 
@@ -180,10 +183,9 @@ def _tun_devices(dumps: RuleDumps, programs: Programs) -> tuple[TunDevice, ...]:
     return tuple(dict.fromkeys(find_tun_owners(programs.processes))) if has_tun else ()
 
 
-def _silent_neighbours(namespace: Namespace, programs: Programs) -> tuple[Neighbour, ...]:
-    families = sorted({attempt.family for attempt in programs.traffic if attempt.has_failed})
+def read_silent_neighbours(namespace: Namespace, families: set[Family]) -> tuple[Neighbour, ...]:
     with debug.suppress(OSError, MeshnetError), namespace.entered():
-        return tuple(neighbour for family in families for neighbour in silent_neighbours(family))[
+        return tuple(neighbour for family in sorted(families) for neighbour in silent_neighbours(family))[
             :MAX_SILENT_NEIGHBOURS
         ]
     return ()
@@ -223,6 +225,7 @@ def _read_store(namespace: Namespace) -> Stored:
 
 def to_attached(observed: AttachedObservation) -> Attached:
     inner = Observation(observed.ref, observed.dumps, observed.network, observed.programs, (0, 0), False)
+    inner = replace(inner, silent_neighbours=observed.silent_neighbours)
     return Attached(observed.name, observed.links, observed.inner_links, to_snapshot(inner))
 
 
@@ -269,7 +272,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
         first_bindable_ports=observation.first_bindable_ports,
         lookup_bypasses=observation.lookup_bypasses,
         interfaces=tuple(
-            InterfaceInfo(device.name, device.kind, device.mtu) for device in observation.dumps.interfaces
+            InterfaceInfo(device.name, device.kind, device.mtu, device.is_up) for device in observation.dumps.interfaces
         ),
         tun_devices=observation.tun_devices,
         silent_neighbours=observation.silent_neighbours,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, islice, zip_longest
 
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.arrivals import Arrivals
-from meshnet.core.kernel.netlink.sockets import read_handshakes
+from meshnet.core.kernel.netlink.sockets import read_handshakes, read_tcp_marks
 from meshnet.core.kernel.netlink.tracked import sample_tracked
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import LOOPBACK, parse_cidr
@@ -18,7 +18,7 @@ from meshnet.core.model.errors import ToolError, describe_error
 from meshnet.core.model.names import PROBE_NETWORKS
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.sockets import Connection
-from meshnet.core.model.observed.traffic import Attempt
+from meshnet.core.model.observed.traffic import LOOPED, Attempt
 from meshnet.diagnosis.observe.host import conntrack_usage
 from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
 from meshnet.diagnosis.snapshot import Unseen
@@ -31,6 +31,7 @@ MAX_ATTEMPTS = 96
 MAX_OF_A_KIND = 12
 POLL_SECONDS = 0.25
 REPEATED = 3
+MOST = 0.75  # half of the connections come back to a working proxy too: those of local programs
 FIRST_UNPRIVILEGED_PORT = 1024
 NO_REPLY_EXPECTED = tuple(map(parse_cidr, ("224.0.0.0/3", "0.0.0.0/8", "ff00::/8", "fe80::/10")))
 PROBE_SOURCES = {family: parse_cidr(text) for family, text in PROBE_NETWORKS.items()}
@@ -56,8 +57,33 @@ def read_activity(
         remedy = "name the failing connection with --from and --to"
         unseen += (Unseen("traffic", f"cannot list the recent connections: {describe_error(error)}", remedy),)
     traffic = select_attempts(attempts, programs, network, is_complete=is_complete)
+    own = _own_addresses(network)
+    may_loop = any(attempt.count >= LOOPED and (attempt.family, attempt.source) in own for attempt in traffic)
+    if may_loop and any(socket.transparent for socket in programs.sockets):
+        with debug.suppress(OSError, ToolError):
+            marks = read_tcp_marks(namespace)
+            traffic = tuple(with_socket_marks(attempt, attempts, marks) for attempt in traffic)
     connections = dict.fromkeys((*programs.connections, *_queries(traffic, programs, network), *earlier.connections))
     return replace(programs, connections=tuple(connections)[:MAX_CONNECTIONS], unseen=unseen, traffic=traffic)
+
+
+def with_socket_marks(
+    latest: Attempt, attempts: Sequence[Attempt], marks: Mapping[tuple[int, int, int, int], int]
+) -> Attempt:
+    """Add what the sockets say about the connections of an attempt's last second, if most have left one."""
+    key = ("tcp", latest.source, latest.destination, latest.port)
+    recent = (other for other in attempts if other.age <= latest.age + 1)
+    ports = {
+        other.source_port for other in recent if (other.transport, other.source, other.destination, other.port) == key
+    }
+    server = (latest.destination, latest.port)
+    unaccepted = [port for port in ports if (*server, latest.source, port) not in marks]
+    own_marks = [marks.get((latest.source, port, *server)) for port in unaccepted]
+    if latest.transport != "tcp" or len(ports) - own_marks.count(None) < MOST * len(ports):
+        return latest
+    return replace(
+        latest, socket_marks=tuple(sorted({mark for mark in own_marks if mark is not None}))[-MAX_OF_A_KIND:]
+    )
 
 
 def _own_addresses(network: NetworkConfig) -> set[tuple[int, int]]:

@@ -10,6 +10,7 @@ import struct
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from meshnet.core.kernel.modules import feature_error
 from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attributes
@@ -62,6 +63,7 @@ CONNECTION_STATES = {1: "established", 2: "syn-sent", 4: "closing", 5: "closing"
 SYN_SENT = 2
 SYN_RECEIVED = 3
 MAX_HANDSHAKES = 2_000
+MAX_MARKED = 30_000
 
 NET_ADMIN = 1 << 12
 NET_RAW = 1 << 13
@@ -186,6 +188,20 @@ def read_handshakes(namespace: Namespace) -> list[Attempt]:
             untracked_attempt("tcp", local.family, client, server, failure if retransmissions else "pending")
         )
     return attempts
+
+
+def read_tcp_marks(namespace: Namespace) -> dict[tuple[int, int, int, int], int]:
+    """Return each TCP socket's mark, by its address and port and its peer's. A closed one stays for a minute."""
+    marks = {}
+    families: tuple[Family, ...] = (4, 6)
+    for family in families:
+        request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], socket.IPPROTO_TCP, ALL_STATES)
+        with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
+            for body in islice(netlink.stream(BY_FAMILY, request), MAX_MARKED):
+                _, local = _parse_socket("tcp", family, body)
+                _, peer_port, padded_peer = PEER.unpack_from(body)
+                marks[local.address or 0, local.port, _parse_address(family, padded_peer)[1], peer_port] = local.mark
+    return marks
 
 
 def find_all_owners(inodes: set[int], residents: Iterable[Process], seconds: float) -> dict[int, Process]:

@@ -26,3 +26,4 @@ class Symptom:
     interface: str = ""  # where the client's packets were seen to arrive
     source_port: int = 0  # of the recorded packet
     mark: int = 0  # of the socket that sent it
+    is_published: bool = False  # the previous hop sends it here with DNAT

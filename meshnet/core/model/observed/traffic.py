@@ -11,6 +11,9 @@ from meshnet.core.model.ports import Transport
 Progress = Literal["answered", "pending", "unanswered", "half-open"]
 """pending: too young to tell. half-open: the server replied, but the client never completed the handshake."""
 
+LOOPED = 100
+"""So many connections to one server may be a proxy's loop."""
+
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
@@ -20,6 +23,7 @@ class Attempt:
     ``is_tracked``: whether conntrack has it. Otherwise its translation is unknown, and those fields repeat the others.
     ``age``: seconds since its last packet.
     ``interface``: where it arrived, if that was observed.
+    ``socket_marks``: for this host's latest connections, the marks of those that it didn't accept itself, if known.
     """
 
     transport: Transport
@@ -36,6 +40,7 @@ class Attempt:
     age: int = 0
     count: int = 1
     interface: str = ""
+    socket_marks: tuple[int, ...] | None = None
 
     @property
     def is_answered(self) -> bool:

@@ -17,8 +17,10 @@ from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.trace import Hop, Trace
 from meshnet.diagnosis.conversations.answers import Answer
 from meshnet.diagnosis.conversations.capture_rules import capturing_hop, hops_with, of_kind, proxy_target, target_ports
+from meshnet.diagnosis.conversations.loops import describe_loop, looped_through_rule
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener, is_privileged, listener_mode, own_connections
 from meshnet.diagnosis.conversations.questions import is_public_in_other_family
+from meshnet.diagnosis.conversations.roles import is_only_redirected
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.fixes import commands, owner_terms, propose
 from meshnet.diagnosis.doctor.fixes.commands import Edit
@@ -48,6 +50,8 @@ class Cause:
     severity: Severity = "error"
     must_capture: bool = False
     needs_decision: bool = False  # only the owner knows which rule is right, so no fix is tried
+    advises_exception: bool = False
+    is_conditional: bool = False  # it rests on a role that nothing shows
 
 
 def as_finding(system: System, cause: Cause) -> Finding:
@@ -243,8 +247,13 @@ def _absent_socket(system: System, direction: str, needed: ListeningSocket, prox
 
 def running_proxies(system: System) -> tuple[Process, ...]:
     """Return the proxies. A name counts only for the wording, and only if there is no evidence."""
-    owners = (socket.process for socket in system.snapshot.sockets if socket.process)
-    return system.proxies or tuple(dict.fromkeys(owner for owner in owners if owner.name in PROXY_NAMES))
+    ports = {(entry.transport, entry.port) for entry in system.snapshot.envoy_listeners if entry.is_for_captures}
+    owners = (
+        socket.process
+        for socket in system.snapshot.sockets
+        if socket.process and (socket.process.name in PROXY_NAMES or (socket.transport, socket.port) in ports)
+    )
+    return system.proxies or tuple(dict.fromkeys((*owners, *system.tun_proxies.values())))
 
 
 def _is_other_host(system: System, address: int) -> bool:
@@ -336,6 +345,9 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
     if not system.owner_ids and system.matched_marks and not is_privileged(process):
         details.append("the proxy lacks CAP_NET_ADMIN, so it cannot set a mark")
     severity = _loop_severity(system, failure, trace)
+    if looped := looped_through_rule(system, failure.proxy):
+        details.append(describe_loop(system, looped))
+        severity = "error"
     if severity != "error":
         details.append("only if the proxy makes such a connection, which was not observed")
     hop = _hop_to_blame(system, trace)
@@ -345,7 +357,11 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
         kind = "lost-reply"
         summary = f"a reply is lost, because {name} is redirected back to itself"
     advice = "exempt the proxy's own connections from this rule, by user or by mark"
-    return Cause(kind, summary, tuple(details), advice, hop, propose.for_loop(system, failure, hop), severity)
+    cause = Cause(kind, summary, tuple(details), advice, hop, propose.for_loop(system, failure, hop), severity)
+    if severity == "warning" and is_only_redirected(system, failure):
+        summary = f"redirect loop, if {process or 'the listener'} is a proxy: it would be redirected back to itself"
+        return replace(cause, summary=summary, details=cause.details[1:], is_conditional=True)
+    return cause
 
 
 def _loop_severity(system: System, failure: Answer, trace: Trace) -> Severity:
@@ -418,7 +434,7 @@ def _blocked(system: System, failure: Answer, blocker: Hop) -> Cause:
     if not failure.is_reply_lost:
         client = owner_terms.asked_client(failure)
         advice = owner_terms.owner_advice(system, failure.last, failure.flow.transport, client) or advice
-    return Cause(kind, f"{traffic} {verb} by {place}", details, advice, blocker)
+    return Cause(kind, f"{traffic} {verb} by {place}", details, advice, blocker, advises_exception=True)
 
 
 def _lost_packet(system: System, failure: Answer) -> Cause:
@@ -449,7 +465,8 @@ def _lost_request(system: System, failure: Answer, details: tuple[str, ...]) -> 
         return Cause("dropped", f"there is no route for {question.direction} traffic", details, advice)
     advice = SEE_PATH
     if last.stop is Stop.NOT_FORWARDED:
-        advice = f"if this host should route all such traffic, set {commands.forwarding_setting(system)}"
+        setting = commands.forwarding_setting(system)
+        advice = f"if this host should route, let FORWARD accept only the wanted traffic, and then set {setting}"
     return Cause("dropped", f"the kernel drops {question.direction} traffic", details, advice, question.hop)
 
 

@@ -14,7 +14,7 @@ from meshnet.diagnosis.conversations.answers import Answer, answer, expected_tls
 from meshnet.diagnosis.conversations.capture_rules import of_kind, position, targets
 from meshnet.diagnosis.conversations.peers import ServerView, departure, server_view
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener
-from meshnet.diagnosis.conversations.roles import is_plain_server
+from meshnet.diagnosis.conversations.roles import is_only_redirected, is_plain_server
 from meshnet.diagnosis.conversations.symptoms import evidence_questions
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings import escapes, omissions
@@ -27,6 +27,7 @@ from meshnet.diagnosis.doctor.findings.selection import select_answers
 from meshnet.diagnosis.doctor.findings.severity import Weights
 from meshnet.diagnosis.doctor.fixes.choose import Problem, Remedies
 from meshnet.diagnosis.doctor.fixes.commands import Edit
+from meshnet.diagnosis.doctor.fixes.scope import left_out
 from meshnet.diagnosis.doctor.fixes.side_effects import Reviewer
 from meshnet.diagnosis.doctor.map.survey import Survey
 from meshnet.diagnosis.doctor.report import AS_ASKED, SEVERITIES, CheckedPath, Finding
@@ -82,7 +83,7 @@ class FindingCollector:
             limit = "error"
         if limit is None or "unknown" in (limit, cause.severity):
             return limit and replace(cause, severity="unknown")
-        severity = "error" if question.is_symptom else cause.severity
+        severity = "error" if question.is_symptom and not cause.is_conditional else cause.severity
         return replace(cause, severity=max(severity, limit, key=SEVERITIES.index))
 
     @cached_property
@@ -127,6 +128,8 @@ class FindingCollector:
             finding = replace(finding, details=details, steps=paths, failing_step=number)
         if edit is None:
             return replace(finding, details=(*finding.details, *filter(None, [problem.objection])))
+        if edit.commands and (limit := left_out(system, problem.failures[0], edit.system)):
+            finding = replace(finding, details=(*finding.details, limit))
         return with_fix(finding, with_discovery(edit, problem.failures[0]))
 
     def is_reported(self, index: int) -> bool:
@@ -151,6 +154,8 @@ class FindingCollector:
             path = replace(
                 _describe_path(self.system, entry), remark=_remark(self.system, entry, self._reported.get(index))
             )
+            if index in self._reported and self._reported[index].is_conditional:
+                path = replace(path, result="unknown")
             server = question.listener or ((is_published or question.reply_table) and flow.port)
             kind = (path.direction, path.transport, path.result, path.proxy_port, path.reply_via, path.backend)
             paths.setdefault((kind, server), path)
@@ -203,7 +208,8 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
     # Only a recording shows where a proxy without rules or known backends passes its clients on.
     ends_at_proxy = app_sees is not None and not entry.proxy and any(map(is_relay, owners))
     proxy_port = None if is_server else entry.proxy_port
-    view = ServerView(None) if is_relayed or entry.server_sees is None else _server_view(system, entry)
+    listener = str(entry.owner or "an unseen program") if is_only_redirected(system, entry) else ""
+    view = ServerView(None) if is_relayed or listener or entry.server_sees is None else _server_view(system, entry)
     is_guess = entry.way is not None and not entry.way.is_observed
     tun_owner = system.tun_owners.get(entry.first.link)
     return CheckedPath(
@@ -220,6 +226,7 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         text(entry.last.gateway if question.reply_table and entry.result == "works" else None),
         system.endpoint(*onward) if onward else None,
         tunnel=f"{entry.first.link}, which belongs to {tun_owner}" if tun_owner else "",
+        listener=listener,
     )
 
 

@@ -44,7 +44,10 @@ class Loss(Enum):
 def explain_loss(system: System, entry: Answer, loss: Loss) -> Cause | None:
     """Return the decision of this host that led a connection, which works in the model, to where it stopped."""
     if loss is Loss.REPLY:
-        return missing_hairpin(system, entry) or _reply_route(system, entry)
+        return missing_hairpin(system, entry) or reply_route(system, entry)
+    if proxy := system.tun_proxies.get(entry.first.link):
+        summary = f"the request goes into {entry.first.link}, and {proxy} doesn't answer it"
+        return Cause(FAILED, summary, (), f"read the log of {proxy.name}") if loss is Loss.NO_REPLY else None
     if loss is Loss.LARGE_DATA:
         return _later_packet(system, entry) or oversized_segments(system, entry) or blocked_too_big(system, entry)
     if not entry.first.link:
@@ -110,7 +113,8 @@ def _dead_next_hop(system: System, entry: Answer) -> Cause:
     return Cause(FAILED, summary, (), advice, hop)
 
 
-def _reply_route(system: System, entry: Answer) -> Cause | None:
+def reply_route(system: System, entry: Answer) -> Cause | None:
+    """Return the route that keeps a reply from its client: one by another interface, or by a dead gateway."""
     choice = reply_choice(system, entry)
     arrival = entry.flow.interface
     if choice is None or choice.result is None:

@@ -16,6 +16,7 @@ from meshnet.diagnosis.doctor.findings.disagreements import explain_loss, loss_o
 from meshnet.diagnosis.doctor.findings.evidence import misrouted_server
 from meshnet.diagnosis.doctor.findings.peer_faults import client_fault, server_fault
 from meshnet.diagnosis.doctor.findings.prerequisites import blocked_discovery, oversized_segments
+from meshnet.diagnosis.doctor.findings.tun_proxies import tun_fault
 from meshnet.diagnosis.doctor.findings.way_back import by_default_route
 from meshnet.diagnosis.doctor.report import Finding
 
@@ -32,6 +33,8 @@ def look_further(collector: FindingCollector) -> Iterator[Finding]:
     for index, entry in enumerate(collector.answers):
         question = entry.question
         is_wanted = question.has_failed or question.listener or question.purpose in ("publish", "share")
+        is_in_tun = question.attempt is not None and entry.first.link in system.tun_proxies
+        is_wanted = is_wanted or is_in_tun
         if entry.result != "works" or not (question.is_symptom if system.snapshot.symptom else is_wanted):
             continue
         way = (entry.flow.interface, question.attempt, entry.last_request.link and departure(entry))
@@ -45,6 +48,8 @@ def look_further(collector: FindingCollector) -> Iterator[Finding]:
         if finding and question.is_symptom:
             if finding.severity == "error":
                 collector.answers[index] = replace(entry, result="fails")
+            elif finding.namespace:  # the client takes another way
+                collector.answers[index] = replace(entry, result="unknown")
             yield finding
         elif finding:
             yield _weighed(system, entry, finding, is_unanswered=is_unanswered)
@@ -53,6 +58,8 @@ def look_further(collector: FindingCollector) -> Iterator[Finding]:
 
 def _weighed(system: System, entry: Answer, finding: Finding, *, is_unanswered: bool) -> Finding:
     """Without the user's word or a real attempt, nothing says that a client needs the connection."""
+    if finding.kind == "loop":
+        return finding
     is_hairpin = system.is_answered_directly(entry.flow, entry.first)
     may_be_meant = is_hairpin or finding.kind in UNUSED_PORT_KINDS or entry.question.has_failed
     if may_be_meant and not is_unanswered:
@@ -63,7 +70,7 @@ def _weighed(system: System, entry: Answer, finding: Finding, *, is_unanswered: 
 def _predicted_fault(system: System, entry: Answer, *, is_unanswered: bool) -> Finding | None:
     question = entry.question
     symptom = system.snapshot.symptom
-    if cause := blocked_discovery(system, entry) or _turned_back(system, entry):
+    if cause := blocked_discovery(system, entry) or _turned_back(system, entry) or tun_fault(system, entry):
         return as_finding(system, cause)
     is_real = question.is_symptom or question.has_failed
     has_arrived = question.has_failed or bool(symptom and symptom.interface)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 
 from meshnet.core.model.cidr import Cidr
+from meshnet.core.model.routing import Route
 from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.conversations.answers import Answer
@@ -24,6 +26,9 @@ from meshnet.diagnosis.doctor.report import Finding
 
 def client_fault(system: System, entry: Answer, *, has_arrived: bool) -> Finding | None:
     """Return what fails in the client's namespace. ``has_arrived``: its request was seen on this host."""
+    is_awaited = entry.flow.direction == "in" and not has_arrived
+    if is_awaited and (finding := _cut_off(system, entry.flow.interface, entry.flow.source)):
+        return finding
     peer = client_side(system, entry.flow)
     if peer is None or peer.answer.result == "unknown":
         return None
@@ -43,7 +48,10 @@ def client_fault(system: System, entry: Answer, *, has_arrived: bool) -> Finding
 
 def server_fault(system: System, entry: Answer, *, is_unanswered: bool) -> Finding | None:
     """Return what fails in the next hop's namespace. ``is_unanswered``: a real request got no reply."""
-    peer = server_side(system, departure(entry))
+    request = departure(entry)
+    if finding := _cut_off(system, request.link, request.next_hop):
+        return finding
+    peer = server_side(system, request)
     if peer is None or peer.answer.result == "unknown":
         return None
     inner = peer.answer
@@ -71,9 +79,38 @@ def server_fault(system: System, entry: Answer, *, is_unanswered: bool) -> Findi
     return finding
 
 
+def _cut_off(system: System, link: str, address: int) -> Finding | None:
+    """Find the only known owner of an address on a link, if its interface is down or has left that bridge."""
+    owners = [attached for attached in system.snapshot.attached if attached.link_with(system.family, address)]
+    if len(owners) != 1:
+        return None
+    owner = owners[0]
+    inner_link = owner.link_with(system.family, address)
+    if link in owner.links:
+        if all(interface.is_up for interface in owner.snapshot.interfaces if interface.name == inner_link):
+            return None
+        summary = f"in {owner.name}, the interface {inner_link} is down"
+        fix = "bring it up there, and add its routes again"
+        return Finding("dropped", system.family, summary, (), fix, namespace=owner.name)
+    kinds = {interface.name: interface.kind for interface in system.snapshot.interfaces}
+    veth = owner.links[0] if len(owner.links) == 1 else ""
+    is_unused = kinds.get(veth) == "veth" and veth not in system.addresses
+    is_unused &= not any(system.is_external(network.network) for network in system.networks_behind(veth))
+    if not is_unused or kinds.get(link) != "bridge":
+        return None
+    summary = f"{owner.name} has {system.format(address)}, but its veth {veth} is no port of {link}"
+    command = system.snapshot.command_prefix + shlex.join(("ip", "link", "set", "dev", veth, "master", link, "up"))
+    return Finding("dropped", system.family, summary, (), f"attach it again: {command}")
+
+
 def _is_dead_end(peer: Peer, trace: Trace) -> bool:
-    """Return whether a packet has no route, or is sent straight to a receiver that isn't on that link."""
-    return not trace.link or (trace.link, trace.gateway) == (peer.link, None)
+    """Return whether a packet has no route, or is sent to a receiver or a gateway that isn't on that link."""
+    return not trace.link or (trace.link, trace.gateway) == (peer.link, None) or _has_dead_gateway(peer, trace)
+
+
+def _has_dead_gateway(peer: Peer, trace: Trace) -> bool:
+    silent = peer.system.snapshot.silent_neighbours
+    return any((neighbour.link, neighbour.address) == (trace.link, trace.gateway) for neighbour in silent)
 
 
 def _own_fault(peer: Peer) -> Finding | None:
@@ -99,6 +136,8 @@ def _wrong_route(system: System, peer: Peer, trace: Trace, choice: RouteChoice) 
     receiver = system.format(trace.destination)
     if not trace.link:
         summary = f"there is no route {'to' if is_request else 'back to'} {receiver}"
+    elif trace.gateway and _has_dead_gateway(peer, trace):
+        summary = f"the route uses the gateway {system.format(trace.gateway)}, which doesn't answer"
     elif _is_dead_end(peer, trace):
         summary = f"a route or the netmask puts {receiver} on {trace.link}, although it is beyond this host"
     else:
@@ -107,15 +146,24 @@ def _wrong_route(system: System, peer: Peer, trace: Trace, choice: RouteChoice) 
     advice = f"route it via {system.format(system.own_address(peer.host_link))} on {peer.link} there"
     if not is_request and trace.link not in ("", peer.link):
         advice += f", or {REPLY_INTERFACES.format(link=peer.link)} there"
-    edits = [edit for edit in _routes_here(system, peer, trace) if _comes_here(system, peer, edit)]
+    edits = [edit for edit in _routes_here(system, peer, trace, choice.route) if _comes_here(system, peer, edit)]
     cause = Cause("dropped" if is_request else "lost-reply", summary, tuple(choice.decision()), advice, None, edits)
     return _inside(peer, as_finding(peer.system, cause))
 
 
-def _routes_here(system: System, peer: Peer, trace: Trace) -> list[Edit]:
+def _routes_here(system: System, peer: Peer, trace: Trace, used: Route | None) -> list[Edit]:
     """Return a route via this host for the receiver's whole network, unless that would cut the peer off another."""
     if peer.host_link not in system.addresses:
         return []
+    if used and trace.link and _is_dead_end(peer, trace):
+        has_neighbours = not used.gateway and used.destination.contains(
+            system.family, peer.system.own_address(peer.link)
+        )
+        if not has_neighbours and trace.link == peer.link:
+            return [commands.change_gateway(peer.system, used, peer.link, system.own_address(peer.host_link))]
+    is_sample = system.snapshot.symptom is None and system.egress(trace.destination) == system.uplink
+    if is_sample and trace.link:
+        return []  # it stands for the whole internet
     network = system.network_of(trace.destination)
     if not trace.link and (network is None or peer.host_link != system.uplink):
         network = Cidr(system.family, 0, 0)

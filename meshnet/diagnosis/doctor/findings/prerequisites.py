@@ -135,6 +135,8 @@ def find_bottleneck(system: System, entry: Answer) -> Bottleneck | None:
     if flow.transport != "tcp" or entry.first.end != "forwarded" or len(entry.traces) < 2:
         return None
     request, reply = entry.traces[:2]
+    if request.link in system.tun_proxies:
+        return None  # the connection ends there, so both ends know their own link's MTU
     link = min(flow.interface, request.link, key=lambda name: mtus.get(name, 0))
     mtu = mtus.get(link, 0)
     for sender, arrival, syn in ((flow.source, flow.interface, request), (request.destination, request.link, reply)):

@@ -19,7 +19,7 @@ from meshnet.diagnosis.conversations.capture_rules import (
     source_nat,
     targets,
 )
-from meshnet.diagnosis.conversations.roles import is_known_proxy
+from meshnet.diagnosis.conversations.roles import is_known_proxy, is_only_redirected
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings import near_miss
 from meshnet.diagnosis.doctor.findings.causes import as_finding
@@ -27,6 +27,7 @@ from meshnet.diagnosis.doctor.findings.near_miss import NearMiss
 from meshnet.diagnosis.doctor.findings.prerequisites import find_bottleneck
 from meshnet.diagnosis.doctor.findings.route_choice import reply_choice, request_choice
 from meshnet.diagnosis.doctor.findings.way_back import assumption, missing_source_nat, needs_source_nat
+from meshnet.diagnosis.doctor.fixes.owners import ChainOwner, chain_owner
 from meshnet.diagnosis.doctor.report import Finding
 
 
@@ -38,9 +39,9 @@ def describe_route(system: System, entry: Answer) -> Iterator[str]:
     reply = reply_choice(system, entry)
     if reply and reply.result and (reply.is_by_policy or reply.result.link != flow.interface):
         yield from reply.decision()
-    if entry.onward and (hop := source_nat(entry.last_request)):
+    if entry.onward and not is_only_redirected(system, entry) and (hop := source_nat(entry.last_request)):
         yield f"the proxy's source becomes {system.format(entry.last_request.source)} in {describe_hop(hop)}"
-    if not (trace.redirected or entry.is_intercepted):
+    if not (trace.redirected or entry.is_intercepted or trace.link in system.tun_proxies):
         yield from _near_misses(system, entry)
     if not system.snapshot.recording:
         yield from _taken_for_granted(system, entry)
@@ -55,7 +56,10 @@ def _near_misses(system: System, entry: Answer) -> Iterator[str]:
 
 
 def _taken_for_granted(system: System, entry: Answer) -> Iterator[str]:
-    if entry.proxy and entry.rests_on_guess and not is_known_proxy(system, entry.proxy):
+    if entry.result == "works" and entry.question.hop and is_only_redirected(system, entry):
+        yield f"it is redirected in {describe_hop(entry.question.hop)}"
+        yield "nothing shows that this program is a proxy; if it isn't, limit the rule to this host's own addresses"
+    elif entry.proxy and entry.rests_on_guess and not is_known_proxy(system, entry.proxy):
         yield f"assumed: {entry.owner or 'the listener'} is a proxy, only because a rule sends it this connection"
     if not entry.proxy or entry.question.upstream:
         yield from assumption(system, entry)
@@ -75,7 +79,10 @@ def _way_out(system: System, entry: Answer) -> Iterator[str]:
         if not _is_in_timeline(system, hop):
             yield f"its source becomes {system.format(trace.source)} in {describe_hop(hop)}"
         if trace.redirected and flow.direction == "in" and trace.link not in (flow.interface, system.uplink):
-            yield "to keep the client's address, exempt it from source NAT; the server must reply through this host"
+            change = "exempt it from source NAT"
+            if chain_owner(hop.table, hop.chain) is ChainOwner.TAILSCALE:
+                change = "run `tailscale set --snat-subnet-routes=false`"
+            yield f"to keep the client's address, {change}; the server must reply through this host"
     elif system.is_answered_directly(flow, trace):
         yield "the server is the client's neighbour, so without hairpin NAT its reply has the wrong source address"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from meshnet.core.model.observed.network import is_tailscale
 from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import destination_nat, source_nat
 from meshnet.diagnosis.conversations.peers import WayBack, departure, is_private, next_hop, server_side, way_back
@@ -70,6 +71,8 @@ def by_default_route(system: System, client: int, server: int, port: int, link: 
         advice = f"on the server, add {source} to this peer's AllowedIPs, and route its replies through this host"
     elif can_hide and (network := system.network_of(client)):
         advice = f"on the server, route {network} via {system.format(system.own_address(link))}, and check its firewall"
+        if is_tailscale(link):
+            advice = f"add {network} to this host's --advertise-routes, approve it, and give the server --accept-routes"
         advice += f". Or masquerade what leaves by {link}, which hides the clients"
     return Cause("lost-reply", summary, details, advice)
 
@@ -115,6 +118,7 @@ def missing_source_nat(system: System, entry: Answer) -> Cause | None:
     """Return the cause for a private address that is routed to another network unchanged."""
     trace, flow = entry.first, entry.flow
     is_routed = trace.end == "forwarded" and trace.link != flow.interface and not trace.redirected
+    is_routed &= trace.link not in system.tun_proxies
     if not is_routed or trace.source != flow.source or not is_private(system, flow.source):
         return None
     client = system.format(flow.source)

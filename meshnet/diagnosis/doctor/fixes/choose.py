@@ -35,7 +35,7 @@ class Problem:
 
     def refuse(self, edit: Edit, objection: str) -> None:
         """Note the first objection, and withdraw the cause's advice if it is to make this very edit."""
-        if edit.description == self.cause.advice:
+        if edit.description == self.cause.advice or (self.cause.advises_exception and not edit.deletes):
             self.cause = replace(self.cause, advice=NO_SAFE_FIX)
         if self.refused is None:
             self.refused = edit
@@ -159,7 +159,8 @@ class Remedies:
         if first := next((problem.edit for problem in problems if problem.edit and problem.edit.commands), None):
             self._extend(first, problems)
         for problem in problems:
-            needs_steps = not problem.edit and not propose.is_stray(system, problem.failures[0])
+            example = problem.failures[0]
+            needs_steps = not problem.edit and (example.question.is_symptom or not propose.is_stray(system, example))
             if needs_steps and self._remaining > 2 * propose.MAX_STEPS:
                 self._remaining -= propose.MAX_STEPS
                 problem.edit = self._best(problem, propose.in_sequence(system, problem.failures))

@@ -19,7 +19,7 @@ from meshnet.core.rules.ruleset import Chain, Rule, Table
 from meshnet.core.rules.trace import Hop
 from meshnet.diagnosis.conversations.capture_rules import is_own
 from meshnet.diagnosis.conversations.system import System
-from meshnet.diagnosis.doctor.fixes.owners import chain_owner
+from meshnet.diagnosis.doctor.fixes.owners import chain_owner, include_place, is_closed, lasting_addition
 
 BOOT_PROTOCOL = 3  # what `ip route add` uses
 PLAIN_NAME = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
@@ -55,6 +55,8 @@ def client_clause(system: System, address: int) -> Clause:
 
 def network_clause(side: str, network: Cidr) -> Clause:
     """``side`` is s for the source, and d for the destination."""
+    if network.covers_all:
+        return Clause("", "", "from any client" if side == "s" else "")
     header = "ip" if network.family == 4 else "ip6"
     return Clause(
         f"-{side} {network}", f"{header} {side}addr {network}", f"{'from' if side == 's' else 'to'} {network}"
@@ -67,6 +69,10 @@ def leaving_clause(link: str) -> Clause:
 
 def port_clause(transport: str, port: int) -> Clause:
     return Clause(f"-p {transport} --dport {port}", f"{transport} dport {port}", f"{transport} port {port}")
+
+
+def transport_clause(transport: str) -> Clause:
+    return Clause(f"-p {transport}", f"meta l4proto {transport}", f"any {transport} port")
 
 
 def arrival_clause(link: str) -> Clause:
@@ -146,6 +152,7 @@ def start_of(table: str, chain: str) -> Hop:
 
 def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: str) -> Edit:
     """Insert a rule before ``place``. Rule number 0 is the chain's policy, so the rule is appended."""
+    place = include_place(place) or place
     number = place.number
     text, nft, _ = joined(clauses)
     words: list[object]
@@ -161,7 +168,7 @@ def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: 
     commands = _rule_command(system, place.table, place.chain, verbs, *words)
     description = purpose if commands else f"{purpose} with '{text}' {where} {place.table} {place.chain}"
     if owner := chain_owner(place.table, place.chain):
-        description = f"{purpose} in the configuration of {owner.value}, which regenerates {place.table} {place.chain}"
+        description = lasting_addition(owner, place, text, purpose)
     return _edit_chain(
         system, place, description, commands, lambda rules: rules.insert(number - 1 if number else len(rules), rule)
     )
@@ -177,7 +184,7 @@ def add_at_hook(system: System, table: str, hook: str, clauses: Iterable[Clause]
         start_of(own_table.name, chain.name)
         for own_table, chain in system.chains
         if is_nft(own_table.name) and chain.base and (chain.base.hook, chain.base.kind == "nat") == (hook, is_nat)
-        if not chain_owner(own_table.name, chain.name) and not any(map(is_own, chain.rules))
+        if not is_closed(start_of(own_table.name, chain.name)) and not any(map(is_own, chain.rules))
     )
     place = next(places, start_of(table, hook))
     return insert_rule(system, value.replace(place, number=0) if is_nat else place, clauses, purpose)
@@ -263,20 +270,45 @@ def add_route(system: System, network: Cidr, link: str, gateway: int) -> Edit:
     return Edit(description, edited, _command(system, "ip", f"-{system.family}", *words))
 
 
+def change_gateway(system: System, route: Route, link: str, gateway: int) -> Edit:
+    address = system.format(gateway)
+    changed = value.replace(route, device=link, gateway=address, message=b"")
+    routes = tuple(changed if other == route else other for other in system.network.routes)
+    words = [route.destination, "via", address, "dev", link]
+    if route.table != MAIN_TABLE:
+        words += ["table", route.table]
+    if route.metric:
+        words += ["metric", route.metric]
+    commands = _command(system, "ip", f"-{system.family}", "route", "replace", *words)
+    return Edit(f"make {address} the gateway of that route", _with_network(system, routes=routes), commands)
+
+
+def _left_to_owner(system: System, table: int, edit: Edit) -> Edit:
+    """Withdraw the commands for a routing table of a TUN device's program, which writes it again at each start."""
+    devices = (route.device for route in system.routes if route.table == table != MAIN_TABLE)
+    owner = next((system.tun_owners[device] for device in devices if device in system.tun_owners), None)
+    if owner is None:
+        return edit
+    description = f"{edit.description}, in the configuration or the start script of {owner.name}"
+    return replace(edit, description=description, commands=())
+
+
 def delete_route(system: System, route: Route) -> Edit:
     routes = tuple(other for other in system.network.routes if other != route)
     words = (route.kind, route.destination, "table", route.table, *(("metric", route.metric) if route.metric else ()))
     commands = _command(system, "ip", f"-{system.family}", "route", "del", *words)
     description = f"delete the {route.kind} route to {route.destination}"
     reconnects = None if route.destination.covers_all else route.destination
-    return Edit(description, _with_network(system, routes=routes), commands, deletes=True, reconnects=reconnects)
+    edit = Edit(description, _with_network(system, routes=routes), commands, deletes=True, reconnects=reconnects)
+    return _left_to_owner(system, route.table, edit)
 
 
 def delete_policy_rule(system: System, rule: PolicyRule) -> Edit:
     rules = tuple(other for other in system.policy_rules if other != rule)
     is_unique = rule.priority not in (other.priority for other in rules)
     commands = _command(system, "ip", f"-{system.family}", "rule", "del", "pref", rule.priority) if is_unique else ()
-    return Edit(f"delete the policy rule '{rule}'", _with_network(system, policy_rules=rules), commands, deletes=True)
+    edit = Edit(f"delete the policy rule '{rule}'", _with_network(system, policy_rules=rules), commands, deletes=True)
+    return _left_to_owner(system, rule.table, edit)
 
 
 def set_sysctl(system: System, name: str, number: int, interfaces: set[str]) -> Edit:

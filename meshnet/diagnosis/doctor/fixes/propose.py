@@ -26,7 +26,6 @@ from meshnet.core.rules.trace import Hop
 from meshnet.core.rules.walk import final_target
 from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import (
-    conditions,
     has_target,
     hops_with,
     is_own,
@@ -50,7 +49,7 @@ from meshnet.diagnosis.doctor.fixes.commands import (
     address_clause,
     insert_rule,
 )
-from meshnet.diagnosis.doctor.fixes.owners import chain_owner
+from meshnet.diagnosis.doctor.fixes.owners import chain_owner, has_changing_port, is_closed
 from meshnet.diagnosis.doctor.fixes.scope import affected_network, served_network
 from meshnet.diagnosis.known_proxies import traits_of
 
@@ -125,7 +124,7 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
     if is_specific and may_delete:
         yield commands.delete_rule(system, hop)
     place = owner_terms.lasting_place(system, hop)
-    if chain_owner(place.table, place.chain) and failure.last is failure.first and not hop.mark:
+    if is_closed(place) and failure.last is failure.first and not hop.mark:
         return  # the cause's advice has the tool's own command
     yield from _whole_path(system, failure, hop, place)
     for clauses in _exceptions(system, failure, hop):
@@ -137,7 +136,8 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
 def _whole_path(system: System, failure: Answer, hop: Hop, place: Hop) -> Iterator[Edit]:
     """Yield an exception for all of a network's bridged or masqueraded traffic, if a general rule stops all of it."""
     flow = failure.flow
-    is_general = failure.question.is_symptom and failure.is_refused and hop.hook == "FORWARD" and not conditions(hop)
+    is_general = failure.question.is_symptom and failure.is_refused and hop.hook == "FORWARD"
+    is_general &= failure.is_blocked_in_general
     network = affected_network(system, failure) if is_general and not failure.first.redirected else None
     link = system.egress(flow.destination)
     if network is None or network.covers_all or not all(map(commands.PLAIN_NAME.fullmatch, (link, flow.interface))):
@@ -189,7 +189,8 @@ def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[Clau
     if (client := owner_terms.asked_client(failure)) is not None:
         is_tproxied = hop.mark and is_first and failure.is_intercepted
         selector = [_marked(hop.mark)] if is_tproxied else _service(system, failure, hop)
-        if is_first and not (failure.question.is_for_host or failure.last.redirected):
+        is_only_for_host = failure.question.is_for_host and hop.hook != "PREROUTING"
+        if is_first and not (is_only_for_host or failure.last.redirected):
             selector.append(address_clause(system, "d", flow.destination))
         if network := served_network(system, failure):
             yield [*selector, commands.network_clause("s", network), *arrival]
@@ -216,12 +217,14 @@ def _is_closed_to_sharing(system: System, failure: Answer, hop: Hop) -> bool:
 def _stops_everyday_traffic(system: System, failure: Answer) -> bool:
     flows = (value.replace(failure.flow, transport=name, port=port) for name, port in (("tcp", 80), ("udp", 53)))
     others = (answer(system, value.replace(failure.question, flow=flow)) for flow in flows)
-    return all(other.blocker_position == failure.blocker_position for other in others)
+    return all(other.barrier == failure.barrier for other in others)
 
 
 def _service(system: System, failure: Answer, hop: Hop) -> list[Clause]:
     last, flow = failure.last, failure.flow
     clauses = [commands.port_clause(flow.transport, last.port)]
+    if last is failure.first and has_changing_port(failure.question.hop):
+        clauses = [commands.transport_clause(flow.transport)]
     if last.redirected and (last.destination, last.port) != (flow.destination, flow.port):
         clauses.insert(0, REDIRECTED)
     if last.redirected and hop.hook == "FORWARD":

@@ -10,16 +10,23 @@ from __future__ import annotations
 import re
 
 from meshnet.core.model.cidr import Cidr
+from meshnet.core.model.names import matches_interface
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import Address
+from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.ipset import InSet
 from meshnet.core.rules.extensions.mac import FromMac
+from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.match import Match
-from meshnet.diagnosis.conversations.answers import Answer
+from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import conditions, find_captures
 from meshnet.diagnosis.conversations.system import System
-from meshnet.simulate.classes import divide
+from meshnet.diagnosis.doctor.fixes.owners import DOCKER_USER
+from meshnet.simulate.classes import contains, divide
 
 CONTAINER_BRIDGE = re.compile(r"docker|podman|cni|cbr|kube-bridge|lx[cd]br|incusbr|virbr|br-[0-9a-f]{12}$")
+PUBLIC_PORTS = (25, 80, 443)
+LAN_PORTS = (53, 67, 123, 547)  # DNS, DHCP and NTP
 
 
 def affected_network(system: System, failure: Answer) -> Cidr | None:
@@ -29,11 +36,20 @@ def affected_network(system: System, failure: Answer) -> Cidr | None:
     network = system.network_of(flow.source) or Cidr(system.family, 0, 0)
     if blocker is None or flow.direction != "in" or network.network == network.last:
         return None
-    exceptions = (
-        path for path in find_captures(system.rules, "accept", blocker.hook) if path.last.table == blocker.table
-    )
-    matches = (*conditions(blocker), *(match for path in exceptions for match in path.matches))
+    paths = (path for path in find_captures(system.rules, "accept", blocker.hook) if path.last.table == blocker.table)
+    exceptions = (path for path in paths if not any(_is_for_other_traffic(match, failure) for match in path.matches))
+    matches = [match for path in exceptions for match in path.matches]
+    matches += [match for hop in failure.last.hops for match in conditions(hop)]
     return None if any(singles_out(match, network) for match in matches) else network
+
+
+def _is_for_other_traffic(match: Match, failure: Answer) -> bool:
+    """Return whether a condition leaves out a connection's port or interface, whoever the client is."""
+    if isinstance(match, Port) and match.side == "destination":
+        return all(contains(match.ranges, port) == match.negated for port in (failure.flow.port, failure.last.port))
+    if isinstance(match, Interface) and match.direction == "in":
+        return matches_interface(match.names, failure.flow.interface) == match.negated
+    return False
 
 
 def singles_out(match: Match, network: Cidr) -> bool:
@@ -44,14 +60,51 @@ def singles_out(match: Match, network: Cidr) -> bool:
 
 
 def served_network(system: System, failure: Answer) -> Cidr | None:
-    """Return the affected network, if something shows that the connection is meant for all of its clients.
+    """Return the affected network, if something shows that the connection is meant for all of its clients."""
+    flow = failure.flow
+    is_inside = flow.interface != system.uplink and system.network_of(flow.source) is not None
+    is_meant = _is_for_whole_network(system, failure) if is_inside else _is_public(system, failure)
+    return affected_network(system, failure) if is_meant else None
 
-    A rule that redirects them shows that, and so does a route to the internet. A container's address doesn't last.
-    """
-    link = failure.flow.interface
-    containers = system.snapshot.container_host.containers
-    has_containers = any(device.bridge == link for container in containers for device in container.devices)
-    is_leaving = failure.question.direction == "forwarded" and system.egress(failure.flow.destination) == system.uplink
-    is_meant = failure.first.redirected or is_leaving or has_containers or CONTAINER_BRIDGE.match(link)
-    is_inside = link != system.uplink and system.network_of(failure.flow.source) is not None
-    return affected_network(system, failure) if is_meant and is_inside else None
+
+def _is_for_whole_network(system: System, failure: Answer) -> bool:
+    """A redirect shows that, and so does a route to the internet. A container's address doesn't last."""
+    flow = failure.flow
+    is_leaving = failure.question.direction == "forwarded" and system.egress(flow.destination) == system.uplink
+    is_basic_service = failure.question.is_for_host and flow.port in LAN_PORTS
+    return failure.first.redirected or is_leaving or is_basic_service or _has_containers(system, flow.interface)
+
+
+def _is_public(system: System, failure: Answer) -> bool:
+    """Return whether a port is offered to strangers: a rule publishes it, or it is a server's web or mail port."""
+    # These are the ways to keep strangers from a port that is published.
+    if failure.is_blocked_by(Port) or any(hop.chain == DOCKER_USER for hop in failure.last.hops[-1:]):
+        return False
+    if not failure.question.is_for_host:
+        return False  # an open proxy or router is never meant
+    symptom = system.snapshot.symptom
+    if failure.first.redirected:
+        return not failure.is_intercepted or failure.flow.port in PUBLIC_PORTS
+    lans = system.addresses.keys() - {failure.flow.interface, *system.snapshot.tunnels}
+    # A router's web server is for its administrator.
+    is_router = system.is_forwarding and not all(_has_containers(system, link) for link in lans)
+    return bool(symptom and symptom.is_published) or (failure.flow.port in PUBLIC_PORTS and not is_router)
+
+
+def _has_containers(system: System, link: str) -> bool:
+    devices = (device for container in system.snapshot.container_host.containers for device in container.devices)
+    return any(device.bridge == link for device in devices) or bool(CONTAINER_BRIDGE.match(link))
+
+
+def left_out(system: System, failure: Answer, fixed: System) -> str:
+    """Say how to extend a fix that serves only one of the clients that are stopped alike, or return ""."""
+    flow = failure.flow
+    network = affected_network(system, failure) if failure.question.is_symptom and failure.is_refused else None
+    if network is None:
+        return ""
+    others = (flow.source ^ bits for bits in (1, 2, 3))
+    other = next((address for address in others if system.is_external(address)), flow.source)
+    if not answer(fixed, replace(failure.question, flow=replace(flow, source=other))).is_refused:
+        return ""
+    change = "leave that address out" if network.covers_all else f"write {network} instead"
+    return f"the fix admits only {system.format(flow.source)}; if the port is meant for all of them, {change}"

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.value import replace
+from meshnet.core.rules.extensions.verdicts import Accept
 from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import proxy_target, source_nat
@@ -93,18 +94,16 @@ class Reviewer:
         if before.result == "works":
             is_captured_again = may_capture and after.proxy is not None and before.proxy is None
             return after.result == "works" and (is_captured_again or before.hides_client)
+        if before.first.stop is Stop.NOT_FORWARDED and _is_meant_to_be_forwarded(after):
+            return True
         is_opened = (before.result == "unknown" or _is_refused(before)) and not _is_refused(after)
         return not is_opened or is_exempt or any(_is_same_traffic(failure, before, after) for failure in self._failures)
 
     def _is_joined(self, edit: Edit, change: Change) -> bool:
         """Return whether the edit is meant for this traffic, which the same rule has stopped as a failure."""
-        blocker = change.before.blocker_position
+        blocker = change.before.barrier
         is_on_path = edit.joins == (change.before.flow.interface, change.after.first.link)
-        return (
-            is_on_path
-            and blocker is not None
-            and any(blocker == failure.blocker_position for failure in self._failures)
-        )
+        return is_on_path and blocker is not None and any(blocker == failure.barrier for failure in self._failures)
 
     def _is_from_proxy(self, entry: Answer) -> bool:
         flow = entry.flow
@@ -138,6 +137,12 @@ def _is_reconnected(edit: Edit, before: Answer) -> bool:
     return is_unroutable and edit.reconnects is not None and edit.reconnects.contains(last.family, last.destination)
 
 
+def _is_meant_to_be_forwarded(entry: Answer) -> bool:
+    """Return whether a rule, and not only a chain's policy, lets a connection through."""
+    hops = (hop for hop in entry.first.hops if hop.hook == "FORWARD" and hop.rule)
+    return entry.first.redirected or any(isinstance(hop.target, Accept) for hop in hops)
+
+
 def _is_refused(entry: Answer) -> bool:
     """Return whether the client's first packet meets something that may be there to keep it out."""
     first, blocker = entry.first, entry.blocker
@@ -154,7 +159,9 @@ def _is_same_traffic(failure: Answer, before: Answer, after: Answer) -> bool:
         return flow.direction == "in" and flow.interface, entry.last.stop, entry.blocker_position
 
     def service(entry: Answer) -> object:
-        return entry.question.direction, entry.flow.transport, entry.flow.port
+        first = entry.first
+        server = (first.destination, first.port) if first.redirected else entry.question.direction
+        return server, entry.flow.transport, entry.flow.port
 
     if failure.question.purpose == "share" and not failure.question.hop:
         shared = source_nat(after.first)  # the rule that shows which traffic is meant to be forwarded

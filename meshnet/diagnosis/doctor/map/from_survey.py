@@ -10,7 +10,7 @@ from meshnet.core.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.core.model.value import replace
 from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import Answer
-from meshnet.diagnosis.conversations.roles import is_plain_server
+from meshnet.diagnosis.conversations.roles import is_only_redirected, is_plain_server
 from meshnet.diagnosis.conversations.system import LINK_LOCAL, System
 from meshnet.diagnosis.doctor.map.survey import MAX_INTERFACES, TRAFFIC, Group, Sender, Server, Survey, find_groups
 from meshnet.diagnosis.doctor.map.traffic_map import (
@@ -84,6 +84,8 @@ def outcome(system: System, entry: Answer) -> MapCase:
         return MapCase("unknown")
     if entry.result == "works" and is_plain_server(system, entry):
         return MapCase("direct")
+    if entry.result == "works" and is_only_redirected(system, entry):
+        return MapCase("redirected", port)
     if entry.result == "works":
         return MapCase("proxied" if entry.proxy else "direct", port)
     may_dial_elsewhere = entry.rests_on_guess and not system.is_pod

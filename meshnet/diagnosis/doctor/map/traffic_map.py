@@ -10,7 +10,7 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.layout import table
 from meshnet.core.model.text import printable
 
-Result = Literal["proxied", "direct", "tunnelled", "dropped", "rejected", "unknown"]
+Result = Literal["proxied", "redirected", "direct", "tunnelled", "dropped", "rejected", "unknown"]
 BLOCKED = ("dropped", "rejected")
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -30,7 +30,7 @@ class MapCase:
     def __str__(self) -> str:
         if self.program:
             return f"via {printable(self.program)} {self.selector}".strip()
-        port = self.proxy_port and f"{' at' if self.result != 'proxied' else ''} :{self.proxy_port}"
+        port = self.proxy_port and f"{'' if self.result in ('proxied', 'redirected') else ' at'} :{self.proxy_port}"
         return f"{'no listener' if self.has_no_listener else self.result}{port or ''} {self.selector}".strip()
 
 

@@ -109,7 +109,8 @@ class Leg(Passage):
             how = f"ICMP {refusal.error}" if refusal.error else "a TCP reset"
             if self._departure and any(reply.point == "in" and reply.place == self._place for reply in replies):
                 return Ending("refused-beyond", f"{how} came back from {server}, or from the way there")
-            is_closed = refusal.error in ("", PORT_UNREACHABLE) and not self._listener_owners()
+            closed_port_error = PORT_UNREACHABLE if self._first.transport == "udp" else ""
+            is_closed = refusal.error == closed_port_error and not self._listener_owners()
             reason = f": nothing listens on {server}" if is_closed and self._is_own(self._target()[0]) else ""
             return Ending("refused-here", f"this host answered with {how}{reason}")
         if full := self._not_accepted():

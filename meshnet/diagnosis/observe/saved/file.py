@@ -90,6 +90,9 @@ def _upgrade(document: dict[str, object], version: int) -> None:
             programs.setdefault("traffic", [])
             _fill_in(listeners, transport="tcp", mode="any", mutual_tls=None, onward_marks=[], fake_ranges=[])
     match document:
+        case {"programs": {"traffic": list(attempts)}}:
+            _fill_in(attempts, socket_marks=None)
+    match document:
         case {"recording": {"sightings": list(sightings), "places": list(places), "milliseconds": end} as recording}:
             _fill_in(sightings, microseconds=0, contents=[])
             _fill_in(places, backlogs=[], unaccepted=[], relay_ports=[], header_ports=[])

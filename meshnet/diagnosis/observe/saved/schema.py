@@ -237,6 +237,7 @@ ATTEMPT = record(
     age=U32,
     count=U32,
     interface=NAME,
+    socket_marks=optional(many(U32, 100)),
 )
 PROGRAMS = record(
     Programs,
@@ -388,6 +389,7 @@ ATTACHED = record(
     rules=("dumps", RULES),
     network=NETWORK,
     programs=PROGRAMS,
+    silent_neighbours=NEIGHBOURS,
 )
 OBSERVATION = record(
     Observation,

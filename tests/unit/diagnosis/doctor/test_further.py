@@ -62,6 +62,23 @@ def test_a_fault_inside_a_container(fault, source, to, words):
     assert [path.result for path in diagnosis.checked] == ["fails"]
 
 
+@pytest.mark.parametrize(
+    ("inner", "link", "words"),
+    [
+        ({"silent_neighbours": (Neighbour(4, number("172.17.0.9"), "eth0"),)}, "docker0", "replace 0.0.0.0/0 via"),
+        ({"interfaces": (InterfaceInfo("eth0", "veth", 1500, is_up=False),)}, "docker0", "eth0 is down"),
+        ({}, "veth1", "veth1 master docker0"),
+        ({}, "docker0", "instead of this host"),
+    ],
+)
+def test_a_container_whose_packets_do_not_come_here(inner, link, words):
+    (web,) = container(gateway="172.17.0.9")
+    web = replace(web, links=(link,), snapshot=replace(web.snapshot, **inner))
+    interfaces = (InterfaceInfo("veth1", "veth", 1500), InterfaceInfo("docker0", "bridge", 1500))
+    diagnosis = ask(host(SHARED, attached=(web,), interfaces=interfaces), GUEST, f"{FAR}:80")
+    assert words in diagnosis.text() and diagnosis.checked[0].result != "works"
+
+
 def test_another_peer_is_said_to_answer_by_its_default_route():
     assert f"assumed: {GUEST} answers {FAR} by its default route" in ask(host(PUBLISHED), FAR, f"{HOST}:8080").route[-1]
 

@@ -131,3 +131,21 @@ def test_a_port_that_one_table_opens_and_another_closes(priority):
 def test_the_map_says_where_nothing_listens():
     rules = table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 7000")
     assert "no listener" in diagnose_snapshot(host(rules), PodSettings()).map.text()
+
+
+@pytest.mark.parametrize(
+    ("rules", "port", "is_for_all"),
+    [
+        (["FORWARD -j DROP"], 8080, True),
+        (["FORWARD -s 192.0.2.66 -p tcp --dport 22 -j ACCEPT", "FORWARD -j DROP"], 8080, True),
+        (["FORWARD -s 192.0.2.66 -p tcp --dport 80 -j ACCEPT", "FORWARD -j DROP"], 8080, False),
+        (["FORWARD -p tcp --dport 80 -j DROP"], 8080, False),
+        (["INPUT -j DROP"], 443, True),
+        (["INPUT -j DROP"], 22, False),
+    ],
+)
+def test_only_a_public_port_is_opened_to_the_internet(rules, port, is_for_all):
+    text = table("nat", FORWARD) + table("filter", *(f"-A {rule}" for rule in rules))
+    finding = error(text, FAR, f"{HOST}:{port}", socket(443, WEBAPP), socket(22, WEBAPP))
+    assert (" -s " not in finding.commands[0]) == is_for_all
+    assert ("admits only" in str(finding)) == ("stopped too" in str(finding) and not is_for_all)
