@@ -61,9 +61,11 @@ AUTO_REDIRECT_TABLES = {"inet sing-box": ChainOwner.SING_BOX, "inet mihomo": Cha
 """These programs redirect to a new port at each start."""
 
 TAILSCALE_EXCEPTIONS = (
-    "run `tailscale set --netfilter-mode=nodivert`, and jump to ts-input, ts-forward and ts-postrouting from your own "
-    "firewall, after the exception"
+    "copy the rules of the ts-* chains to your own firewall, add the exception there, "
+    "and run `tailscale set --netfilter-mode=off`"
 )
+"""With nodivert, a restart deletes the administrator's jumps, or fails because of them."""
+
 FW4_INCLUDES = "/usr/share/nftables.d"
 FW4_OPEN_CHAIN = re.compile(r"(input|forward|output|srcnat|dstnat)(_\w+)?|mangle_\w+|raw_output", re.ASCII)
 FW4_VERDICT_CHAIN = re.compile(r"handle_reject|(accept|reject|drop)_(from|to)_.+")
