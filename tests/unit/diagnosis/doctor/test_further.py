@@ -5,7 +5,6 @@ import pytest
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.observed.network import LOOPBACK_LINK, Address, Link
 from meshnet.core.model.observed.recording import Neighbour, TunDevice
-from meshnet.core.model.observed.sockets import Process
 from meshnet.core.model.routing import MAIN_TABLE, Route
 from meshnet.core.model.value import replace
 from meshnet.diagnosis.doctor.checks.lost_rules import with_lost_rules
@@ -13,26 +12,30 @@ from meshnet.diagnosis.doctor.examine import diagnose_snapshot
 from meshnet.diagnosis.doctor.report import Finding
 from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.observe.proxies.settings import clash_settings, sing_box_settings, v2ray_settings
-from meshnet.diagnosis.observe.symptom import parse_symptom
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Attached, InterfaceInfo
 from meshnet.diagnosis.subject import rules_from_text
-from tests.unit.diagnosis.conversations.attempts import CLIENT, FAR, GUEST, HOST, NO_RULES, RELAY, attempt, host, kinds
+from tests.unit.diagnosis.conversations.attempts import (
+    CLIENT,
+    FAR,
+    GUEST,
+    HOST,
+    NO_RULES,
+    PUBLISHED,
+    RELAY,
+    SHARED,
+    SING_BOX,
+    ask,
+    attempt,
+    host,
+    kinds,
+)
 from tests.unit.diagnosis.doctor.record.wire import GET, Wire, status
 from tests.unit.diagnosis.observed_pods import WEBAPP, build_pod, problems, socket, with_network
 from tests.unit.simulate.pods import number, table
 
-PUBLISHED = table("nat", f"-A PREROUTING -p tcp --dport 8080 -j DNAT --to-destination {GUEST}:80")
-SHARED = table("nat", "-A POSTROUTING -o eth0 -j MASQUERADE")
 CLOSED = table("filter", "-A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT", "-A FORWARD -j DROP")
 NFT_FORWARD = "table inet t {\nchain f {\ntype filter hook forward priority 0;\n%s\n}\n}\n"
-SING_BOX = Process(7, "sing-box", 0, 0, net_admin=True)
-
-
-def ask(snapshot, source, to, udp=False):
-    return diagnose_snapshot(
-        replace(snapshot, symptom=parse_symptom(source, to, udp=udp, is_live=False)), PodSettings()
-    )
 
 
 def container(rules=NO_RULES, gateway="172.17.0.1", bound=None, port=80):

@@ -11,8 +11,19 @@ from meshnet.core.model.value import replace
 from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.observe.traffic import with_socket_marks
 from meshnet.diagnosis.snapshot import InterfaceInfo
-from tests.unit.diagnosis.conversations.attempts import FAR, GUEST, HOST, RELAY, attempt, host, kinds
-from tests.unit.diagnosis.doctor.test_further import PUBLISHED, SHARED, SING_BOX, ask
+from tests.unit.diagnosis.conversations.attempts import (
+    FAR,
+    GUEST,
+    HOST,
+    PUBLISHED,
+    RELAY,
+    SHARED,
+    SING_BOX,
+    ask,
+    attempt,
+    host,
+    kinds,
+)
 from tests.unit.diagnosis.observed_pods import WEBAPP, socket, with_network
 from tests.unit.simulate.pods import number, table
 
