@@ -4,14 +4,20 @@ import re
 
 import pytest
 
-from meshnet.core.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
+from meshnet.core.compiler.common import has_own_pod_only_traffic
+from meshnet.core.compiler.draft import OUTPUT_CHAIN, POSTROUTING_CHAIN, PREROUTING_CHAIN
 from meshnet.core.compiler.passes.inbound_udp import server_ports
 from meshnet.core.compiler.passes.port_clash import redirects_arrivals
 from meshnet.core.compiler.pipeline import compile_specs, translate
+from meshnet.core.model.attached import AttachedNetwork
+from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.errors import SpecError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.marks import Mark
+from meshnet.core.model.names import LAST_NAT_CHAIN, PROXY_ZONE_CHAIN
 from meshnet.core.model.refusal_log import own_group
+from meshnet.core.model.reply_links import ReplyLink, UdpSource
+from meshnet.core.model.routing import unicast_route
 from meshnet.core.model.value import replace
 from meshnet.core.render.plan import render
 from tests.netns.rigging import specs
@@ -164,3 +170,87 @@ def test_all_specs_together_may_name_eight_interfaces(fields):
     assert translate([full], IPV4).name == "a"
     with pytest.raises(SpecError, match="list 9 interfaces; use at most 8"):
         translate([full, specs.host("name: b\n" + fields % ["wg8"])], IPV4)
+
+
+REPLY_LINK = specs.host("routing: {replyInterfaces: [wg0]}")
+
+
+def test_replies_follow_their_mark_and_the_hosts_own_ipv6_connections_do_not():
+    routes = tuple(unicast_route(parse_cidr(cidr), "wg0") for cidr in ("0.0.0.0/0", "::/0"))
+    link = ReplyLink("wg0", routes=routes, unrouted=(parse_cidr("10.9.0.2"), parse_cidr("fd00::2")))
+    rules = compile_specs([REPLY_LINK], Facts(reply_links=(link,), rule_priority=50)).policy_rules
+    assert [(rule.family, rule.priority) for rule in rules if rule.mark] == [(4, 51), (6, 51)]
+    assert {rule.family: bool(rule.source_ports) for rule in rules if rule.source} == {4: False, 6: True}
+
+
+@pytest.mark.parametrize(("obstacle", "places"), [("", ["last"]), ("no route", [])])
+def test_datagrams_are_led_to_their_source_after_other_programs_nat(obstacle, places):
+    source = UdpSource(parse_cidr("192.168.1.1"), (parse_cidr("10.9.0.2"),), (), obstacle)
+    backend = compiled(REPLY_LINK, reply_links=(ReplyLink("wg0", udp_sources=(source,)),))
+    entries = [entry for entry in backend.entries if entry.rule.target.chain == LAST_NAT_CHAIN]
+    assert ["first" if entry.first else "last" for entry in entries] == places
+    assert all("--nowildcard" in rule for rule in iptables_rules(backend, "udp-source"))
+
+
+def test_the_proxys_zone_comes_after_other_programs_notrack():
+    entries = compiled(host("from: {users: [1]}, action: proxy")).entries
+    assert [entry.first for entry in entries if entry.rule.target.chain == PROXY_ZONE_CHAIN] == [False]
+
+
+def test_forwarding_rules_share_one_hairpin_rule_that_comes_first():
+    rules = [
+        f"{LAN}, to: {{ports: [{number}]}}, action: forward, address: 10.0.0.{number}, hairpin: {hairpin}"
+        for number, hairpin in enumerate(("false", "true", "true"), 1)
+    ]
+    router = compiled(host(*rules), attached=(AttachedNetwork("lan0", parse_cidr("10.0.0.0/24")),))
+    assert ids(router, "nat", POSTROUTING_CHAIN) == [
+        "post.forward.hairpin",
+        "post.forward.keep-tcp",
+        "post.forward.keep-udp",
+    ]
+
+
+def test_a_front_proxys_ipv6_replies_need_a_transparent_socket_even_on_all_addresses():
+    assert iptables_rules(compile_specs([FRONT_PROXY], Facts()), "privileged") == [
+        "-m socket --transparent --nowildcard -j RETURN",
+        "-m socket --nowildcard -j DROP",
+    ]
+
+
+def test_tproxy_yields_to_another_specs_rejection():
+    both = compiled(host(f"{LAN}, {TPROXY}"), host(f"{LAN}, to: {{ports: [25]}}, action: reject", name="b"))
+    for step in ("select.rejected", "gateway.rejected"):
+        assert iptables_rules(both, step)[0].endswith("-j RETURN")
+
+
+def test_the_seal_leaves_the_replies_to_a_sidecar_alone():
+    both = compiled(specs.spec("name: pod"), host("from: {users: [1]}, action: reject"))
+    assert both.name == "a, pod"
+    assert "! --mark 0x539" in iptables_rules(both, "out.seal.judge-reply")[0]
+
+
+def test_a_routers_kill_switch_drops_what_leaves_another_way():
+    spec = host(f"{LAN}, to: {{interfaces: [wg0]}}, action: direct", f"{LAN}, action: reject")
+    assert any(rule.startswith("! -o wg0") and rule.endswith("DROP") for rule in iptables_rules(compiled(spec), "seal"))
+
+
+@pytest.mark.parametrize(("excluded", "has_own_rule"), [(15020, False), (80, True)])
+def test_istios_proxy_reaches_its_own_excluded_ports_through_itself(excluded, has_own_rule):
+    pod = specs.spec(f"inbound: {{mode: redirect, validationPort: 15002, excludePorts: [{excluded}]}}")
+    assert has_own_pod_only_traffic(pod) == has_own_rule
+
+
+def test_without_own_pod_nothing_on_lo_is_marked():
+    assert ids_containing(program("inbound: {ownPod: false}", IPV4), "own-pod") == []
+
+
+def test_a_front_proxy_that_is_named_gets_the_return_path_to_itself():
+    spec = specs.spec(
+        "routing: {returnPath: true}\nsidecar: {uids: [5]}\ninbound: {mode: none}\noutbound: {mode: none}"
+    )
+    assert not translate([spec], IPV4).return_path.for_anyone
+
+
+def test_two_interceptions_are_refused():
+    with pytest.raises(SpecError, match="only one Interception"):
+        compiled(specs.spec("name: a"), specs.spec("name: b"))

@@ -2,6 +2,8 @@
 
 import pytest
 
+from meshnet.core.compiler.intent import sender_groups
+from meshnet.core.compiler.intent.combine import policy_of
 from meshnet.core.compiler.intent.host import own_proxy
 from meshnet.core.compiler.intent.real_addresses import with_admitted
 from meshnet.core.compiler.intent.sender_overlap import common_senders
@@ -9,9 +11,11 @@ from meshnet.core.compiler.meaning import predict_intent
 from meshnet.core.compiler.pipeline import translate
 from meshnet.core.model.captures import Selector
 from meshnet.core.model.cidr import parse_address
+from meshnet.core.model.errors import SpecError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import admitted_set_name
+from meshnet.core.model.value import replace
 from tests.netns.rigging import specs
 from tests.unit.core.compiler.short_hosts import host
 
@@ -82,3 +86,47 @@ def test_common_senders_have_the_narrower_interfaces_and_the_shared_devices():
     first = Selector("in", ("lan+", "wg0"), macs=("a", "b"))
     second = Selector("in", ("lan0", "wg+"), macs=("b", "c"))
     assert common_senders(first, second) == Selector("in", ("wg0", "lan0"), macs=("b",))
+
+
+def test_the_spec_with_a_password_from_the_command_line_answers_first():
+    first, last = (through("socks5://192.0.2.7:1080", NAME, name) for name in "az")
+    last = replace(last, upstreams=(replace(last.upstreams[0], user="alice"),))
+    assert prediction(translate([first, last], Facts()), 53, "udp").spec == "z"
+
+
+def test_only_the_proxys_clients_count_towards_its_limit(monkeypatch):
+    monkeypatch.setattr(sender_groups, "MAX_REGIONS", 2)
+    rules = [f"from: {{users: [{uid}]}}, action: proxy" for uid in (1, 2, 3)]
+    assert len(own_proxy(host("from: {users: [9]}, action: reject", *rules[:2]), Facts()).groups()) == 2
+    with pytest.raises(SpecError, match="`from` may tell at most 2 clients apart"):
+        own_proxy(host(*rules), Facts())
+
+
+def foreign_rules(pod, *hosts):
+    """Return what the proxy of a spec for user 1 learns about the other specs."""
+    policy = policy_of(pod, (4, 6), [host(f"{USER}, {NAME}, action: proxy"), *hosts], Facts())
+    return [rule for rules in policy.proxies["a"].groups()[-1].others for rule in rules]
+
+
+def test_the_proxy_ignores_another_specs_exemption_that_overrules_nothing():
+    other = host(f"{USER}, to: {{ports: [25]}}, action: reject", f"{USER}, action: direct", name="b")
+    assert [rule.action for rule in foreign_rules(None, other)] == ["reject"]
+
+
+def test_the_proxy_learns_that_a_sealed_pod_still_reaches_itself():
+    rules = foreign_rules(specs.spec("outbound: {mode: none, otherwise: reject}"))
+    assert [rule.action for rule in rules if rule.destinations.own] == ["direct"]
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_exempt"),
+    [
+        (f"{USER}, action: reject", True),
+        (f"{USER}, action: redirect, port: 9", False),
+        ("from: {users: [2]}, action: reject", False),
+    ],
+)
+def test_only_a_rejection_of_the_same_senders_lets_synthetic_addresses_pass(rule, is_exempt):
+    policy = policy_of(None, (4, 6), [host(f"{USER}, {NAME}, action: proxy"), host(rule, name="b")], Facts())
+    _, other = policy.capture_lists()
+    assert any(capture.action == "direct" for capture in other.captures) == is_exempt

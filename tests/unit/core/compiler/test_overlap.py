@@ -201,3 +201,19 @@ def test_an_exemption_that_still_overrules_a_later_rule_is_useful():
 def test_a_rule_with_unknown_addresses_gets_no_warning():
     spec = host(f"{LAN}, {TPROXY}", f"{LAN}, {TPROXY}")
     assert unmatchable_rules(host_captures(spec, Facts()), spec.source, unknown=["rules[1]"]) == []
+
+
+def test_an_exemption_that_no_later_rule_would_meet_is_reported():
+    (warning,) = warnings(
+        host(
+            f"{LAN}, {TPROXY}",
+            "to: {ports: [22]}, action: direct",
+            "from: {users: [1]}, to: {ports: [25]}, action: reject",
+        )
+    )
+    assert "rules[1]: exempts nothing" in warning
+
+
+def test_an_arriving_packet_never_has_a_loopback_source():
+    (warning,) = warnings(host("from: {cidrs: [127.0.0.1]}, action: reject"))
+    assert "no packet has such a source" in warning

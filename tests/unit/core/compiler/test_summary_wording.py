@@ -130,6 +130,7 @@ def test_a_single_family_is_named(families, ending):
 def test_attached_networks_are_known_only_on_a_live_host():
     spec = host(f"{LAN}, to: {{cidrs: [attached]}}, {REDIRECT}")
     live = Facts(attached=(AttachedNetwork("lan0", parse_cidr("10.1.0.0/24")),))
+    assert "to 10.1.0.0/24 is redirected" in summarise(spec, live)[0]
     assert summarise(spec, live)[-1].startswith("attached is now 10.1.0.0/24;")
     assert summarise(spec, Facts(attached=()))[-1].startswith("attached is now empty;")
     assert "only a live host knows" in container_notes(spec, FACTS)[0]
