@@ -51,9 +51,24 @@ def look_further(collector: FindingCollector) -> Iterator[Finding]:
             elif finding.namespace:  # the client takes another way
                 collector.answers[index] = replace(entry, result="unknown")
             yield finding
+        elif finding and finding.namespace and not is_unanswered and _serves_others(system, entry, collector.answers):
+            yield replace(finding, severity="note", commands=())
         elif finding:
             yield _weighed(system, entry, finding, is_unanswered=is_unanswered)
     yield from old_entries(system)
+
+
+def _serves_others(system: System, entry: Answer, answers: Sequence[Answer]) -> bool:
+    """Return whether a peer answers another network's clients on the same port, so that it may be meant for those."""
+    request = entry.first
+    others = {
+        other.flow.interface: other
+        for other in answers
+        if (other.first.destination, other.first.port) == (request.destination, request.port)
+        if other.result == "works" and other.flow.direction == "in" and other.first.source == other.flow.source
+        if other.flow.interface not in (entry.flow.interface, request.link)
+    }
+    return any(server_fault(system, other, is_unanswered=False) is None for other in others.values())
 
 
 def _weighed(system: System, entry: Answer, finding: Finding, *, is_unanswered: bool) -> Finding:

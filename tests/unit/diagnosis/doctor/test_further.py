@@ -82,6 +82,15 @@ def test_a_container_whose_packets_do_not_come_here(inner, link, words):
     assert words in diagnosis.text() and diagnosis.checked[0].result != "works"
 
 
+@pytest.mark.parametrize(("routed", "is_healthy"), [("10.1.0.0/24", True), ("10.2.0.0/24", False)])
+def test_a_container_may_serve_only_the_lan(routed, is_healthy):
+    (web,) = container()
+    route = Route(parse_cidr(routed), MAIN_TABLE, 3, "unicast", "eth0", "172.17.0.1")
+    router = host(PUBLISHED, attached=(replace(web, snapshot=with_network(web.snapshot, routes=(route,))),))
+    lan = Link("lan0", (Address(4, number("10.1.0.1"), 24),))
+    assert (not problems(with_network(router, links=(*router.network.links, lan)))) == is_healthy
+
+
 def test_another_peer_is_said_to_answer_by_its_default_route():
     assert f"assumed: {GUEST} answers {FAR} by its default route" in ask(host(PUBLISHED), FAR, f"{HOST}:8080").route[-1]
 
