@@ -1,6 +1,6 @@
 """Multus's daemon runs every plugin in its own cgroup, which its manifest limits to 50 MiB and a tenth of a CPU.
 
-About 20 simultaneous requests to bridge and host-local fill those 50 MiB without meshnet. So under that limit, only a few
+About 20 simultaneous requests to bridge and host-local fill those 50 MiB without meshnet. So under that limit, only ten
 pods at a time may lack their address. Nothing waits for meshnet's plugin, which comes later and gets the whole backlog.
 """
 
