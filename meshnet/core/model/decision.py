@@ -296,6 +296,8 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
         return _rejection(rule, subject) if kernel_agrees else Decision(Verdict.RELAY, rule)
     if rule is None or rule not in target.listing:
         return Decision(Verdict.KERNEL, rule)
+    if rule.interfaces and _needs_name_on_other_routes(rules, target, unlisted.last):
+        return Decision(Verdict.RELAY, rule)
     if rule.action == "direct" and (unlisted.last is None or unlisted.last.action == "direct"):
         return Decision(Verdict.KERNEL, rule)
     if not rule.admits:
@@ -307,6 +309,16 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
     # If the address is rejected only for other senders or ports, the set can't tell them apart, but the proxy can.
     explicit = _later_rejection(rules, target, address)
     return _rejection(explicit, subject) if explicit else Decision(Verdict.RELAY, rule)
+
+
+def _needs_name_on_other_routes(rules: Rules, target: _Target, by_address: NameRule | None) -> bool:
+    """Return whether a later rule for the name restricts it outside its interfaces, which the kernel wouldn't do."""
+    listing = tuple(rule for rule in target.listing if not rule.interfaces)
+    later = _first_match(rules, target._replace(listing=listing)).last
+    if later is None or later not in listing:
+        return False
+    kernel_rejects = by_address is not None and by_address.action == "reject"
+    return bool(later.via) or (later.action == "reject" and not kernel_rejects)
 
 
 def _later_rejection(rules: Rules, target: _Target, address: Address) -> NameRule | None:

@@ -138,7 +138,7 @@ def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     whole = NameRule(
         capture.origin,
         rule.action,
-        selector.destinations or Destinations(),
+        _in_served_families(selector.destinations or Destinations(), rule),
         _union(lists),
         selector.transports,
         selector.ports,
@@ -154,6 +154,16 @@ def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
             ports = common_ranges(ports, selector.ports)
         if ports:
             yield replace(whole, destinations=Destinations(), domains=frozenset(patterns), ports=ports)
+
+
+def _in_served_families(destinations: Destinations, rule: HostRule) -> Destinations:
+    """Narrow the destinations of a rule that forwards to one address, which leaves the other family to later rules."""
+    if len(rule.address) != 1:
+        return destinations
+    family = rule.address[0].family
+    ranges = destinations.listed.ranges(family)
+    listed = Addresses(ipv4=ranges) if family == 4 else Addresses(ipv6=ranges)
+    return replace(destinations, listed=listed, remote=(family,) if family in destinations.remote else ())
 
 
 def _union(lists: Sequence[Domains]) -> Domains:

@@ -1,0 +1,41 @@
+"""The proxy follows the later rules for what an earlier one leaves to them: another family, or another route."""
+
+import pytest
+
+from meshnet.core.compiler.pipeline import compile_policy
+from meshnet.core.model.cidr import parse_address
+from meshnet.core.model.decision import Verdict, decide, decide_answer
+from meshnet.core.model.facts import Facts
+from meshnet.core.model.name_policy import Address
+from meshnet.host.user_files import parse_spec
+
+IPV4 = Address(*parse_address("203.0.113.9"), "remote")
+IPV6 = Address(*parse_address("2001:db8::9"), "remote")
+
+
+def group_of(*rules, head=""):
+    lines = "".join(f"- {{from: {{interfaces: [lan0]}}, {rule}}}\n" for rule in rules)
+    spec = parse_spec(f"apiVersion: meshnet/v1\nkind: Host\n{head}\nrules:\n{lines}", "spec")
+    return next(iter(compile_policy((spec,), Facts()).proxies[spec.name].groups()))
+
+
+@pytest.mark.parametrize("cidrs", ["any", "203.0.113.0/24, '2001:db8::/32'"])
+@pytest.mark.parametrize(("server", "forwarded", "other"), [("10.0.0.1", IPV4, IPV6), ("fd00::1", IPV6, IPV4)])
+def test_a_forward_to_one_address_leaves_the_other_family_to_the_proxy(cidrs, server, forwarded, other):
+    group = group_of(f"to: {{cidrs: [{cidrs}], ports: [80]}}, action: forward, address: ['{server}']", "action: proxy")
+    assert decide(group, None, other, 80, "tcp").verdict is Verdict.RELAY
+    assert decide(group, None, forwarded, 80, "tcp").verdict is Verdict.REJECT
+
+
+@pytest.mark.parametrize(
+    ("later", "verdict"),
+    [
+        ("to: {domains: ['*']}, action: proxy, via: out", Verdict.RELAY),
+        ("to: {domains: [a.test]}, action: reject", Verdict.RELAY),
+        ("action: reject", Verdict.ADMIT),
+    ],
+)
+def test_a_name_for_a_vpn_keeps_its_real_address_only_if_the_kernel_can_do_the_rest(later, verdict):
+    head = "names: {addresses: real}\nupstreams: {out: {url: 'socks5://192.0.2.1:1080'}}"
+    group = group_of("to: {domains: [a.test], interfaces: [wg0]}, action: direct", later, head=head)
+    assert decide_answer(group, "a.test", IPV4).verdict is verdict
