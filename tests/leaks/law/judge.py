@@ -119,7 +119,10 @@ class Judge:
         exits = [self._exit_of(flow)]
         if sighting.way in UPSTREAMS and attempt.name:  # a name has no route of its own, so the default one counts too
             exits.append(self._exit_of(flow._replace(address=HOST_RESOLVER[flow.family])))
+        has_local_upstream = sighting.way in UPSTREAMS and UPSTREAMS[sighting.way].is_local
         for spec in self._specs:
+            if has_local_upstream and spec.confines(flow, exits[0]):
+                continue  # as in ``confines_helper``: nothing has left this host, and the upstream has its own user
             if all(spec.way(flow, interface) == REJECT for interface in exits):
                 yield f"{spec.name} rejects it: {spec.first_rule(flow, exits[0])}"
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:

@@ -27,6 +27,7 @@ KEYWORDS = {
 }
 EVERYWHERE = {"any": FAMILIES, "0.0.0.0/0": (4,), "::/0": (6,)}
 NO_RULE = {"action": "direct"}
+DIVERTING = ("tproxy", "redirect", "forward")
 UNLISTED_PORT = 9
 
 
@@ -58,7 +59,7 @@ class SenderRules:
         last = next((rule for rule in matching if not _has_exits(rule) or self._lists(rule, flow)), NO_RULE)
         # `to.interfaces` can't exempt what is taken before its route is known.
         is_named = self._lists(last, flow) or (flow.name and last["action"] == "proxy" and not knows_address)
-        is_diverted = not flow.sender.is_local and last["action"] in ("tproxy", "redirect", "forward")
+        is_diverted = not flow.sender.is_local and last["action"] in DIVERTING
         if self._has_real_addresses and knows_address and last["action"] == "direct" and self._lists(last, flow):
             # A name never admits an address that a rule lists and rejects.
             rules = self._matching(flow._replace(name=""), True)
@@ -66,6 +67,10 @@ class SenderRules:
             rule = next((one for one in closing if one["action"] in ("direct", "reject") and not _has_exits(one)), last)
             if rule["action"] == "reject":
                 return rule
+            # A real address is left to the kernel, where `to.interfaces` can't exempt arriving traffic either.
+            unbound = next((one for one in matching if not _has_exits(one)), NO_RULE)
+            if not flow.sender.is_local and unbound["action"] in DIVERTING:
+                return unbound
         start = matching.index(last) if is_named or is_diverted else 0
         return next((rule for rule in matching[start:] if _takes_exit(rule, interface)), NO_RULE)
 
