@@ -35,9 +35,12 @@ def _interface_lists(combined: CombinedSpecs) -> Iterator[tuple[str, str, tuple[
     """Yield each list of interfaces in the new specs, with the words before and after a name in a message."""
     for spec in combined.new:
         if isinstance(spec, HostSpec):
+            first_uses: dict[tuple[str, ...], int] = {}  # rules often repeat a list, and one warning is enough
             for index, rule in enumerate(spec.rules):
-                yield "the interface", f" in rules[{index}] of {spec.name}", rule.senders.interfaces
-                yield "the interface", f" in rules[{index}] of {spec.name}", rule.to.interfaces
+                first_uses.setdefault(rule.senders.interfaces, index)
+                first_uses.setdefault(rule.to.interfaces, index)
+            for patterns, index in first_uses.items():
+                yield "the interface", f" in rules[{index}] of {spec.name}", patterns
             existing = {link.name for link in combined.facts.reply_links if link.exists}
             yield "the reply interface", "", tuple(filter(existing.__contains__, spec.routing.reply_interfaces))
         else:

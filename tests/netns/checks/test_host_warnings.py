@@ -118,6 +118,12 @@ def test_interface_mistakes(pod, scratch, template):
         assert [problem in warning for warning in found] == [True] * bool(problem)
 
 
+def test_rules_that_share_a_missing_interface_get_one_warning(pod):
+    rules = ", ".join(f"{{from: {{interfaces: [lan9]}}, to: {{ports: [{port}]}}, action: reject}}" for port in (25, 80))
+    (warning,) = warnings(pod, host(f"rules: [{rules}]"), "interface lan9", dry_run=True)
+    assert "rules[0]" in warning
+
+
 def test_kernel_settings_and_cgroups(pod, scratch):
     scratch.add_bridge(pod.pod, "br0", GUEST_POD, {"tap0": (scratch(), {4: "10.79.0.1", 6: "fd79::1"})})
     run(pod.pod, "sysctl", "net.bridge.bridge-nf-call-iptables=1", "net.ipv4.conf.all.src_valid_mark=1")
