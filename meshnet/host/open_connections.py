@@ -21,6 +21,7 @@ from meshnet.core.model import labels
 from meshnet.core.model.cidr import LOOPBACK, Family
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
+from meshnet.core.model.names import ZONE_UPSTREAM
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.value import replace, value
@@ -123,6 +124,8 @@ class OpenConnections:
             client = self._sockets.get(key)
             server = self._sockets.get((entry.family, entry.protocol, entry.reply))
             if client and client[1].transparent:  # a proxy's connection in its client's name
+                continue
+            if entry.protocol == TCP and entry.original_zone == ZONE_UPSTREAM:  # the same, after its socket has closed
                 continue
             is_proxied = self._is_proxied(entry, server[1] if server else None)
             inodes = tuple(side[0] for side in (client, server) if side and entry.protocol == TCP)

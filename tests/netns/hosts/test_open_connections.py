@@ -15,6 +15,7 @@ from tests.leaks.programs import Loaded, start_tracking
 from tests.leaks.sites import LeakSite
 from tests.leaks.sockets import Loop
 from tests.leaks.traffic import FORWARDED, MACS, Traffic, process
+from tests.netns.rigging import pods
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.specs import host
 
@@ -194,3 +195,15 @@ def test_a_flow_without_replies_moves_to_the_proxy(router, action, port):
     flows = router.open_all("udp")
     router.apply(action)
     assert [router.outcome(flow) for flow in flows] == [port] * 4
+
+
+@pytest.mark.needs("conntrack")
+@pytest.mark.parametrize(("zone", "is_direct"), [("0", True), ("5", False)])
+def test_a_proxys_abandoned_handshake_is_no_direct_connection(pod, zone, is_direct):
+    spec = {"apiVersion": "meshnet/v1", "kind": "Interception"}
+    meshnet.apply(spec, netns=pod.name)
+    ends = ("-s", pods.CLIENT[4], "-d", pods.POD[4], "-p", "tcp", "--sport", "2000", "--dport", "80")
+    run(pod.pod, "conntrack", "-I", *ends, "--state", "SYN_RECV", "-t", "60", "--orig-zone", zone)
+    run(pod.pod, "ip", "rule", "del", "lookup", "133")
+    result = meshnet.apply(spec, netns=pod.name)
+    assert any("stays direct" in str(notice) for notice in result.notices) == is_direct

@@ -40,6 +40,7 @@ ZONE = 18
 LABELS = 22
 TUPLE_IP = 1
 TUPLE_PROTO = 2
+TUPLE_ZONE = 3
 PROTO_NUMBER = 1
 PROTO_SOURCE = 2
 PROTO_DESTINATION = 3
@@ -93,6 +94,11 @@ class Entry:
     @property
     def reply(self) -> Ends:
         return decode_tuple(self.family, self.raw_reply)[1]
+
+    @property
+    def original_zone(self) -> int:
+        """The zone of the client's packets. ``zone`` is set only if both directions share it."""
+        return self.zone or _decode_int(parse_attributes(self.raw_tuple).get(TUPLE_ZONE))
 
     @property
     def translated(self) -> bool:

@@ -27,7 +27,7 @@ from meshnet.core.model.value import value
 
 # Attribute types from linux/netfilter/nfnetlink_conntrack.h.
 MARK_MASK = 21
-TUPLE_ZONE = 3
+TUPLE_ZONE = ct.TUPLE_ZONE
 
 Zones = tuple[int, int]
 """The zones of the original and the reply direction."""
