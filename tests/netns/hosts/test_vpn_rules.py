@@ -153,6 +153,20 @@ def test_doctor_names_a_udp_proxy_that_cannot_answer_from_low_ports(ends, capabi
     assert ("no-net-bind-service" in kinds) == warns
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_INET6])
+def test_a_udp_proxy_that_has_kept_a_raw_socket_needs_no_low_port(ends, family):
+    argv = ["setpriv", "--reuid=1337", "--inh-caps=+net_admin", "--ambient-caps=+net_admin", sys.executable]
+    with (
+        socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP) as raw,
+        background([*argv, "-Suc", UDP_PROXY], stdout=subprocess.PIPE, pass_fds=[raw.fileno()]) as proxy,
+    ):
+        assert proxy.stdout.readline()
+        meshnet.apply(intercepting("tproxy", transport="udp"))
+        kinds = {finding.kind for finding in meshnet.doctor().with_severity("error")}
+    assert "no-net-bind-service" not in kinds
+
+
 def test_a_chain_that_iptables_cannot_use_leads_to_the_nftables_backend(ends):
     sh(ends[0], "nft 'table ip mangle { chain OUTPUT { type filter hook output priority -150; }; }'")
     changes = meshnet.apply(intercepting("tproxy"), backend="iptables-nft")
