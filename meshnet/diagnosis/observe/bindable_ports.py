@@ -46,7 +46,7 @@ def _may_have_raw_socket(pid: int) -> bool:
         with os.scandir(f"/proc/{pid}/fd") as descriptors:
             for descriptor in islice(descriptors, MAX_DESCRIPTORS):
                 with suppress(FileNotFoundError):  # it has just been closed
-                    if os.readlink(descriptor) in raw_sockets:
+                    if str(Path(descriptor).readlink()) in raw_sockets:
                         return True
     except OSError:
         return True
