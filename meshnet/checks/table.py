@@ -12,6 +12,7 @@ from enum import Enum, auto
 from meshnet.checks import cgroups, containers, forwarding, interfaces, lockout, loops_and_leaks, other_rules
 from meshnet.checks.any_host import spec_warnings
 from meshnet.checks.hairpin import hairpin_warnings
+from meshnet.checks.local_upstreams import local_upstream_warnings
 from meshnet.checks.lookup_services import lookup_service_warnings
 from meshnet.checks.overruled import overruled_warnings
 from meshnet.checks.own_proxy import own_proxy_warnings
@@ -89,6 +90,7 @@ CHECKS = (
     Check("for loops", loops_and_leaks.loop_warnings),
     Check("for DNS leaks", loops_and_leaks.leak_warnings),
     Check("meshnet's own proxy", own_proxy_warnings),
+    Check("the upstreams on this host", local_upstream_warnings),
     Check("systemd-resolved and nscd", lookup_service_warnings),
     Check("Tailscale's lookups", exit_node_warnings),
     Check("the specs against each other", overruled_warnings),

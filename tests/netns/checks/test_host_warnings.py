@@ -141,3 +141,24 @@ def test_apply_and_compile_print_the_summary(pod):
         result = commands.meshnet(*arguments, "-o", "json", text=text)
         assert set(result.data["summary"]) <= set(result.err_lines) and "including SSH" in result.data["summary"][0]
         assert any("outbound.ports" in warning for warning in result.data["warnings"])
+
+
+def confined(uid):
+    clients = f"from: {{users: [{uid}]}}"
+    rules = f"{{{clients}, to: {{interfaces: [wg0]}}, action: direct}}, {{{clients}, action: reject}}"
+    return host(f"name: vpn{uid}\nrules: [{rules}]")
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("address", "uid", "warns"),
+    [("127.0.0.1", 7, True), (POD[4], 7, True), ("localhost", 7, True), (REMOTE[4], 7, False), ("[::1]", 8, False)],
+)
+def test_a_local_upstream_of_confined_clients(pod, servers, address, uid, warns):
+    servers.tcp(pod.pod, "upstream", 4, 1080)
+    servers.start()
+    upstreams = f"upstreams: {{near: {{url: 'socks5://{address}:1080'}}}}"
+    relayed = host(f"name: relay\n{upstreams}\nrules: [{{from: {{users: [7]}}, action: proxy, via: near}}]")
+    assert not warnings(pod, relayed, "runs on this host")
+    assert bool(warnings(pod, confined(uid), "runs on this host")) == warns
+    assert not warnings(pod, confined(0), "runs on this host")
