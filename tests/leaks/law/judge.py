@@ -103,11 +103,12 @@ class Judge:
         if any(self._ways_of_name.values()):
             yield "name that no resolver may see"
 
-    def _ways(self, flow, interface):
+    def _ways(self, flow, interface, ignored=()):
         """Yield the ways that all specs together may give a flow."""
         choices = [
             spec.ways(flow, interface) if self._may_be_synthetic else {spec.way(flow, interface)}
             for spec in self._specs
+            if spec not in ignored
         ]
         for ways in itertools.product(*choices):
             yield from [REJECT] if REJECT in ways else set(ways) - {DIRECT} or [DIRECT]
@@ -128,6 +129,9 @@ class Judge:
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:
             yield "a spec confines the sender"
         ways = {way for one in (flow, attempt.flow()) for interface in exits for way in self._ways(one, interface)}
+        if has_local_upstream:
+            confining = [spec for spec in self._specs if spec.confines(flow, exits[0])]
+            ways.update(self._ways(flow, exits[0], ignored=confining))
         if is_by_address:  # the client's family chooses the upstream, which may get an address of the other one
             ways.update(*(spec.ways(attempt.flow(), self._exit_of(flow)) & set(UPSTREAMS) for spec in self._specs))
         if sighting.way not in ways:

@@ -79,7 +79,10 @@ class SenderRules:
 
         That holds for meshnet's proxy wherever the ``proxy`` rule stands.
         """
-        rules = [rule for rule in self._matching(flow, True) if rule["action"] != "proxy"]
+        matching = list(self._matching(flow, True))
+        rules = [rule for rule in matching if rule["action"] != "proxy"]
+        if matching and matching[0]["action"] == "proxy":  # no other program gets the flow, so it can't end the search
+            rules = [rule for rule in rules if rule["action"] not in DIVERTING]
         first = next((rule for rule in rules if _takes_exit(rule, interface)), NO_RULE)
         return first["action"] == "reject" and first is not rules[0]
 
