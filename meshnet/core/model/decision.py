@@ -312,13 +312,13 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
 
 
 def _needs_name_on_other_routes(rules: Rules, target: _Target, by_address: NameRule | None) -> bool:
-    """Return whether a later rule for the name restricts it outside its interfaces, which the kernel wouldn't do."""
+    """Return whether a later rule for the name proxies or rejects it on other routes, unlike the kernel."""
     listing = tuple(rule for rule in target.listing if not rule.interfaces)
     later = _first_match(rules, target._replace(listing=listing)).last
     if later is None or later not in listing:
         return False
     kernel_rejects = by_address is not None and by_address.action == "reject"
-    return bool(later.via) or (later.action == "reject" and not kernel_rejects)
+    return later.action == "proxy" or (later.action == "reject" and not kernel_rejects)
 
 
 def _later_rejection(rules: Rules, target: _Target, address: Address) -> NameRule | None:

@@ -32,6 +32,7 @@ def test_a_forward_to_one_address_leaves_the_other_family_to_the_proxy(cidrs, se
     [
         ("to: {domains: ['*']}, action: proxy, via: out", Verdict.RELAY),
         ("to: {domains: [a.test]}, action: reject", Verdict.RELAY),
+        ("to: {domains: [a.test]}, action: proxy", Verdict.RELAY),
         ("action: reject", Verdict.ADMIT),
     ],
 )
