@@ -2,7 +2,7 @@
 
 It is one JSON object with these keys:
 
-- ``meshnet_snapshot``: The version of the format: 9.
+- ``meshnet_snapshot``: The version of the format: 10.
 - ``namespace``: The name, path or pid, which suggested commands use.
 - ``rules``: The output of ``iptables-save`` for each family and variant, the output of ``nft``, and the kernel's list
   of base chains.

@@ -14,7 +14,7 @@ from meshnet.diagnosis.observe.saved.schema import OBSERVATION
 from meshnet.diagnosis.subject import check_size
 from meshnet.host.user_files import MAX_FILE_BYTES
 
-VERSION = 9
+VERSION = 10
 OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules", "lookup_bypasses", "first_bindable_ports")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
@@ -89,15 +89,24 @@ def _upgrade(document: dict[str, object], version: int) -> None:
         case {"programs": {"proxy_listeners": list(listeners)} as programs} if isinstance(programs, dict):
             programs.setdefault("traffic", [])
             _fill_in(listeners, transport="tcp", mode="any", mutual_tls=None, onward_marks=[], fake_ranges=[])
+    _upgrade_traffic(document)
     match document:
-        case {"programs": {"traffic": list(attempts)}}:
-            _fill_in(attempts, socket_marks=None)
+        case {"attached": list(namespaces)}:
+            _fill_in(namespaces, silent_neighbours=[])
+            for namespace in namespaces:
+                _upgrade_traffic(namespace)
     match document:
         case {"recording": {"sightings": list(sightings), "places": list(places), "milliseconds": end} as recording}:
             _fill_in(sightings, microseconds=0, contents=[])
             _fill_in(places, backlogs=[], unaccepted=[], relay_ports=[], header_ports=[])
             # Up to version 7, a recording had only the handshakes of other connections.
             _fill_in([recording], blind=[[0, end]], sampled=[], is_own_attempt=False, reasons=[])
+
+
+def _upgrade_traffic(namespace: object) -> None:
+    match namespace:
+        case {"programs": {"traffic": list(attempts)}}:
+            _fill_in(attempts, socket_marks=None)
 
 
 def _fill_in(entries: list[object], **defaults: object) -> None:

@@ -1,4 +1,4 @@
-"""Version 9 of the snapshot format. Only the keys listed here are saved.
+"""Version 10 of the snapshot format. Only the keys listed here are saved.
 
 The keys never change. To add one, raise the version, and fill it in when an older document is read.
 """
