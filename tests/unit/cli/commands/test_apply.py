@@ -92,6 +92,7 @@ class FakeSession:
 def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
     monkeypatch.setattr(api, "Session", FakeSession)
     monkeypatch.setattr("meshnet.checks.table.CHECKS", ())
+    monkeypatch.setattr("meshnet.core.kernel.netfilter.nft_outline.read_outlines", lambda: ())
     monkeypatch.setattr(api, "with_connections", lambda changes, *_, **__: changes)
     for name in ("change_set", "error", "backend"):
         monkeypatch.setattr(FakeSession, name, getattr(FakeSession, name))
