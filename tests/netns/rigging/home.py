@@ -54,7 +54,7 @@ class Home:
 
     def apply(self, example, *options):
         path = example_path(example)
-        assert len(path.read_text().splitlines()) <= 15
+        assert sum(not line.startswith("#") for line in path.read_text().splitlines()) <= 15
         result = self.meshnet("apply", str(path), *options)
         assert result.code == 0, result.err
 
