@@ -285,7 +285,19 @@ def _prevailing(decisions: Sequence[Decision], *order: Verdict) -> Decision:
 
 
 def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
-    """Return what one spec needs for a real address of a name."""
+    """Return what one spec needs for a real address of a name, whichever interface it is routed through."""
+    decision = _admission_by_first_rule(rules, target, address)
+    rule = decision.rule
+    if rule is None or not rule.interfaces or rule not in target.listing or decision.verdict is Verdict.REJECT:
+        return decision
+    others = tuple(other for other in target.listing if other is not rule)
+    on_other_routes = _admission(rules, target._replace(listing=others), address)
+    if on_other_routes.verdict is Verdict.RELAY:
+        return Decision(Verdict.RELAY, rule)
+    return _prevailing([decision, on_other_routes], Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
+
+
+def _admission_by_first_rule(rules: Rules, target: _Target, address: Address) -> Decision:
     subject = f"its address {_text(address)}"
     rule = _first_match(rules, target).rule
     unlisted = _first_match(rules, target._replace(listing=()))
@@ -296,8 +308,6 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
         return _rejection(rule, subject) if kernel_agrees else Decision(Verdict.RELAY, rule)
     if rule is None or rule not in target.listing:
         return Decision(Verdict.KERNEL, rule)
-    if rule.interfaces and _needs_name_on_other_routes(rules, target, unlisted.last):
-        return Decision(Verdict.RELAY, rule)
     if rule.action == "direct" and (unlisted.last is None or unlisted.last.action == "direct"):
         return Decision(Verdict.KERNEL, rule)
     if not rule.admits:
@@ -309,16 +319,6 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
     # If the address is rejected only for other senders or ports, the set can't tell them apart, but the proxy can.
     explicit = _later_rejection(rules, target, address)
     return _rejection(explicit, subject) if explicit else Decision(Verdict.RELAY, rule)
-
-
-def _needs_name_on_other_routes(rules: Rules, target: _Target, by_address: NameRule | None) -> bool:
-    """Return whether a later rule for the name proxies or rejects it on other routes, unlike the kernel."""
-    listing = tuple(rule for rule in target.listing if not rule.interfaces)
-    later = _first_match(rules, target._replace(listing=listing)).last
-    if later is None or later not in listing:
-        return False
-    kernel_rejects = by_address is not None and by_address.action == "reject"
-    return later.action == "proxy" or (later.action == "reject" and not kernel_rejects)
 
 
 def _later_rejection(rules: Rules, target: _Target, address: Address) -> NameRule | None:

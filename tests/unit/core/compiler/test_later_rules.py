@@ -40,3 +40,25 @@ def test_a_name_for_a_vpn_keeps_its_real_address_only_if_the_kernel_can_do_the_r
     head = "names: {addresses: real}\nupstreams: {out: {url: 'socks5://192.0.2.1:1080'}}"
     group = group_of("to: {domains: [a.test], interfaces: [wg0]}, action: direct", later, head=head)
     assert decide_answer(group, "a.test", IPV4).verdict is verdict
+
+
+@pytest.mark.parametrize("interfaces", ["", ", interfaces: [wan0]"])
+def test_a_name_for_a_vpn_is_also_admitted_by_the_rule_for_its_other_routes(interfaces):
+    group = group_of(
+        "to: {domains: [a.test], interfaces: [wg0]}, action: direct",
+        f"to: {{domains: ['*.test']{interfaces}}}, action: direct",
+        "action: reject",
+        head="names: {addresses: real}",
+    )
+    assert decide_answer(group, "a.test", IPV4).sets == (group.rules[0].admits, group.rules[1].admits)
+
+
+def test_a_rule_after_the_rejection_of_a_name_does_not_admit_it():
+    group = group_of(
+        "to: {domains: [a.test], interfaces: [wg0]}, action: direct",
+        "to: {domains: [a.test]}, action: reject",
+        "to: {domains: ['*.test']}, action: direct",
+        "action: reject",
+        head="names: {addresses: real}",
+    )
+    assert group.rules[2].admits not in decide_answer(group, "a.test", IPV4).sets
