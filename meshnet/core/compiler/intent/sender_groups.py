@@ -25,6 +25,8 @@ MAX_SHARED_REGIONS = 1024
 Key = Senders | Selector
 """A rule's ``from``, or the senders of an ``Interception``'s capture."""
 
+Selectors = Mapping[Key, Sequence[Selector]]
+
 EVERYONE = Senders()
 
 
@@ -34,7 +36,7 @@ class SpecPolicy(NamedTuple):
     name: str
     host: HostSpec | None
     rules: Sequence[tuple[Key, NameRule]]
-    selectors: Mapping[Key, Sequence[Selector]]
+    selectors: Selectors
 
     def rules_for(self, senders: frozenset[Key]) -> Rules:
         return tuple(rule for key, rule in self.rules if applies(key, senders))
@@ -66,7 +68,7 @@ class SenderGroups:
             foreign |= {key: selectors for key, selectors in spec.selectors.items() if key not in own.selectors}
         port_keys: dict[frozenset[Key], frozenset[Key]] = {}
         for region in self._own_regions(own):
-            parts = self._split_all([region], foreign, MAX_SHARED_REGIONS, len(self.regions))
+            parts = self._split_all([region], foreign, own.selectors, MAX_SHARED_REGIONS, len(self.regions))
             self.regions += parts
             # A key that selects the whole region tells none of its parts apart, so it must not change their ports.
             shared = parts[-1].senders - region.senders
@@ -88,19 +90,26 @@ class SenderGroups:
     def _own_regions(self, own: SpecPolicy) -> list[Region]:
         """Return the regions that the spec's own rules tell apart."""
         selectors = dict(own.selectors)
+        served: dict[Key, Sequence[Selector]] = {}
         regions: list[Region] = []
         for key in dict.fromkeys(_senders_to_serve(self._spec)):
-            parts = [Region(selector, frozenset((key,))) for selector in selectors.pop(key, ())]
-            regions += self._split_all(parts, selectors, MAX_REGIONS, len(regions))
+            served[key] = selectors.pop(key, ())
+            parts = _reachable_regions(served[key], frozenset((key,)), served)
+            regions += self._split_all(parts, selectors, served, MAX_REGIONS, len(regions))
         return regions
 
     def _split_all(
-        self, parts: list[Region], selectors: Mapping[Key, Sequence[Selector]], limit: int, used: int
+        self, parts: list[Region], selectors: Selectors, earlier: Selectors, limit: int, used: int
     ) -> list[Region]:
-        """Split regions by each key. Raises SpecError if they and the ``used`` ones exceed ``limit``."""
+        """Split regions by each key of ``selectors``. The ``earlier`` keys have already split them.
+
+        Raises SpecError if they and the ``used`` ones exceed ``limit``.
+        """
+        earlier = dict(earlier)
         for key, key_selectors in selectors.items():
             if used + len(parts) <= limit:
-                parts = [part for region in parts for part in _split(region, key, key_selectors)]
+                parts = [part for region in parts for part in _split(region, key, key_selectors, earlier)]
+            earlier[key] = key_selectors
         if used + len(parts) > limit:
             subject = "`from`" if limit == MAX_REGIONS else "`from` in all specs"
             problem = f"rules: with action: proxy or domains, {subject} may tell at most {limit} clients apart"
@@ -169,9 +178,23 @@ def _rank(server: tuple[HostSpec, Rules]) -> tuple[bool, bool, str]:
     return not has_private_password, all(rule.action != "proxy" for rule in rules), spec.name
 
 
-def _split(region: Region, key: Key, selectors: Sequence[Selector]) -> list[Region]:
+def _split(region: Region, key: Key, selectors: Sequence[Selector], earlier: Selectors) -> list[Region]:
     """Return the parts of a region that ``key`` selects too, and then the region itself if anything is left."""
     parts = [common for selector in selectors if (common := common_senders(region.selector, selector))]
     if region.selector in parts:
         return [Region(region.selector, region.senders | {key})]
-    return [*(Region(part, region.senders | {key}) for part in parts), region]
+    return [*_reachable_regions(parts, region.senders | {key}, earlier), region]
+
+
+def _reachable_regions(parts: Sequence[Selector], senders: frozenset[Key], earlier: Selectors) -> list[Region]:
+    """Return a region for each part, unless it lies within an ``earlier`` key that it lacks.
+
+    That key's regions come first, so no packet would reach the part. Keeping it would double the rules for each of
+    several nested keys, such as a LAN, a subnet in it and a device in that.
+    """
+    regions = []
+    for part in parts:
+        lacked = (selector for key, selectors in earlier.items() if key not in senders for selector in selectors)
+        if not any(common_senders(part, selector) == part for selector in lacked):
+            regions.append(Region(part, senders))
+    return regions
