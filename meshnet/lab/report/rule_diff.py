@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from difflib import SequenceMatcher
 from functools import cache
 
 from meshnet.core.compiler.pipeline import compile_spec
@@ -22,6 +23,7 @@ from meshnet.lab.scenario import ForeignRules, Run, Scenario
 from meshnet.lab.testbed.topology import ADDRESSES
 
 RULE_COMMENT = re.compile(r' -m comment --comment "[^"]*"')
+OTHER_ORDER = "# The rules are the same, but their order differs."
 SAME_RULES = "# The rules are the same. The fix is in the proxy, the application or the steps."
 
 Setup = dict[str, str]
@@ -47,8 +49,18 @@ def rule_diff(scenario: Scenario) -> list[str]:
     # Lines without a reason come first, so that they don't stand under another line's comment.
     lines = sorted([*removed, *added], key=lambda pair: bool(pair[1]))
     if not lines and list(before) != list(after):
-        return ["# The rules are the same, but their order differs."]
+        return [OTHER_ORDER, *_moved_lines(list(before), list(after))]
     return with_comments(lines).splitlines() or [SAME_RULES]
+
+
+def _moved_lines(before: list[str], after: list[str]) -> Iterator[str]:
+    """Yield all lines, with each moved one at its old place (-) and at its new one (+)."""
+    for change, old_start, old_end, new_start, new_end in SequenceMatcher(a=before, b=after).get_opcodes():
+        if change == "equal":
+            yield from (f"  {line}" for line in before[old_start:old_end])
+        else:
+            yield from (f"- {line}" for line in before[old_start:old_end])
+            yield from (f"+ {line}" for line in after[new_start:new_end])
 
 
 def _find_run(scenario: Scenario, reference: str) -> Run | None:

@@ -1,11 +1,13 @@
 """Each bug of the lab has a cause, and the report shows what its fix changes."""
 
+from dataclasses import replace
 from functools import cache
 
 import pytest
 
 from meshnet.lab.loading.catalog import all_scenarios
-from meshnet.lab.report.rule_diff import SAME_RULES, rule_diff
+from meshnet.lab.report.rule_diff import OTHER_ORDER, SAME_RULES, rule_diff
+from meshnet.lab.scenario import ForeignRules
 
 
 @cache
@@ -41,3 +43,16 @@ def test_routes_sysctls_and_the_backend_count_too():
 def test_a_fix_outside_the_rules_says_so():
     assert rule_diff(scenarios()["open-connections"]) == [SAME_RULES]
     assert rule_diff(scenarios()["without-rules"]) == []
+
+
+def test_a_fix_that_only_moves_a_rule_shows_both_of_its_places():
+    scenario = scenarios()["connmark-no-restore"]
+    first, second, moved = (f"-t mangle -A OUTPUT -p tcp --dport {port} -j RETURN" for port in (1, 2, 3))
+    orders = {"broken": (first, second, moved), "fixed": (moved, first, second)}
+    variants = []
+    for name, order in orders.items():
+        rules = ForeignRules("\n".join(f"iptables {line}" for line in order))
+        variants.append(replace(scenario.variants[0], name=name, spec=None, rules=rules))
+    lines = rule_diff(replace(scenario, variants=tuple(variants), problem_variant="broken", fix_variant="fixed"))
+    assert lines[0] == OTHER_ORDER
+    assert [line for line in lines if "--dport" in line] == [f"+ {moved}", f"  {first}", f"  {second}", f"- {moved}"]
