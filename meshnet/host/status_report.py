@@ -171,7 +171,8 @@ class Status:
         if self.unmet:
             parts.append("\n".join(paragraph(unmet.problem, "problem: ") for unmet in self.unmet))
         if self.health:
-            parts.append("\n".join(line for proxy in self.health for line in _health_lines(proxy)))
+            lines = [line for proxy in self.health for line in _health_lines(proxy)]
+            parts.append("\n".join([*lines, *_untested_lines(self.counts)]))
         if self.lost_events:
             parts.append(f"lost events: {self.lost_events:,}, because the log was full or refusals came too fast")
         if self.seal:
@@ -268,6 +269,13 @@ def _health_lines(proxy: ProxyHealth) -> Iterator[str]:
     for limited in proxy.limited_clients:
         warning = f"{limited.client} reached its share of the {limited.resource}: {limited.count} refused or ended"
         yield paragraph(warning, "  ")
+
+
+def _untested_lines(counts: tuple[ProxyCounts, ...]) -> Iterator[str]:
+    for proxy in counts:
+        for health in proxy.upstreams:
+            if health.state == "untested":
+                yield paragraph(f"{health.upstream} of {proxy.spec}: untested until a client needs it")
 
 
 def _seal_lines(seal: tuple[SealStatus, ...]) -> Iterator[str]:

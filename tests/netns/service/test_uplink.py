@@ -36,6 +36,7 @@ def test_a_lost_uplink_is_an_outage_and_dead_sites_are_not(office, program, verd
 
     up = office.up("--from-interface", "br-lan", "--proxy", start_upstream(office, program), "--workers", 2)
     assert state() == "untested"
+    assert "untested until a client needs it" in office.meshnet("status").out
     sites = SERVER[4], OTHER[4]
     for address in sites:
         assert RELAY[4] in office.curl(address)
