@@ -40,7 +40,9 @@ def _interface_lists(combined: CombinedSpecs) -> Iterator[tuple[str, str, tuple[
                 first_uses.setdefault(rule.senders.interfaces, index)
                 first_uses.setdefault(rule.to.interfaces, index)
             for patterns, index in first_uses.items():
-                yield "the interface", f" in rules[{index}] of {spec.name}", patterns
+                # Flags make a spec without a file, whose rules the user has never seen.
+                place = f" in rules[{index}] of {spec.name}" if spec.source.file else ""
+                yield "the interface", place, patterns
             existing = {link.name for link in combined.facts.reply_links if link.exists}
             yield "the reply interface", "", tuple(filter(existing.__contains__, spec.routing.reply_interfaces))
         else:

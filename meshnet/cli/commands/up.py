@@ -28,6 +28,10 @@ from meshnet.service.supervisor.up import SpecArguments, Up
 from meshnet.service.watch.log import Entry
 
 PRINTED_PASSWORD_FILE = "upstream.secret"  # noqa: S105 (a file's name)
+CONTAINER_GAP = (
+    "each time a container starts, it connects freely until meshnet has found it. To confine it from its first "
+    "packet, give it a network of its own, and pass that bridge to --from-interface"
+)
 WATCHER_EVENTS = ("watching", "waiting")
 """These describe the watcher itself, which is only a part of this command."""
 
@@ -94,10 +98,12 @@ def up(
     Examples:
       meshnet up --from-user alice --proxy socks5://127.0.0.1:9050
       meshnet up --from-interface br-lan --proxy socks5://127.0.0.1:1080
-      meshnet up --from-container agent --allow 'github.com, pypi.org, *.pythonhosted.org'
+      meshnet up --from-interface br-agent --allow 'github.com, pypi.org, *.pythonhosted.org'
       meshnet up office.yaml
     """
     flags = _read_flags(files, options, prints=prints, is_logged=log_path is not None or learn is not None)
+    if flags and flags.senders["containers"] and (flags.is_confined or flags.deny or flags.proxy):
+        output.print_notes((CONTAINER_GAP,))
     if flags and prints:
         _print_spec(flags, output_format)
         _warn_of_unprinted(log_path, learn)
