@@ -21,6 +21,7 @@ from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.owner import Owner
 from meshnet.core.rules.extensions.tproxy import Tproxy
+from meshnet.core.rules.extensions.unknown import HiddenMatch
 from meshnet.core.rules.packet import PROTOCOL_NUMBERS
 from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table
 from meshnet.core.rules.stops import Stop
@@ -40,6 +41,7 @@ RANGES_PER_STEP = 20
 
 NAT_PRIORITY = -100
 MAX_EXITS = 8
+SENDER_MATCHES = ("cgroup", "mac", "owner")
 
 
 class TooManyRules(Exception):
@@ -232,7 +234,8 @@ class Firewall:
         if not verdict.effect:
             return verdict
         for_proxy = _verdict(self._walk_as_proxy(flow, route), route)
-        is_kept = for_proxy.effect == "stops" or (for_proxy.effect, for_proxy.table) == (verdict.effect, verdict.table)
+        is_alike = (for_proxy.effect, for_proxy.table) == (verdict.effect, verdict.table)
+        is_kept = for_proxy.effect == "stops" or (is_alike and not _hides_sender(verdict))
         if not is_kept:
             return verdict
         return FirewallVerdict("" if verdict.effect == "stops" else verdict.link)
@@ -281,6 +284,12 @@ def _verdict(trace: Trace, route: RouteResult) -> FirewallVerdict:
             else FirewallVerdict(link, "stops", marking)
         )
     return FirewallVerdict(link)
+
+
+def _hides_sender(verdict: FirewallVerdict) -> bool:
+    """Return whether the verdict's rule selects senders, but its listing doesn't say which."""
+    matches = verdict.hop.rule.matches if verdict.hop and verdict.hop.rule else ()
+    return any(match.name in SENDER_MATCHES for match in of_kind(matches, HiddenMatch))
 
 
 def _foreign_part(table: Table) -> Table:
