@@ -11,6 +11,7 @@ import socket
 from functools import partial
 
 from meshnet.core.model.decision import Verdict, decide
+from meshnet.core.model.errors import NotAllowed
 from meshnet.core.model.name_policy import NameDecision, NameRule, SenderGroup
 from meshnet.core.model.own_proxy import DNS_PORT
 from meshnet.core.model.ports import MAX_PORT, Transport
@@ -181,7 +182,7 @@ class Lookups(Site):
         if way is OWN_WAY or name in host_files().hosts:
             return await self.direct.resolve(name, way, route.client.host)
         other_family: tuple[str, ...] = ()
-        for asker in self._likely_askers(route, name, way):
+        for asker in sorted(self._likely_askers(route, name, way), key=partial(_is_cut_off, way)):
             with contextlib.suppress(NoResolver):
                 source = choice.direct_source(asker, way)
                 addresses = await self.direct.resolve(name, way, asker.client, source)
@@ -260,6 +261,17 @@ def _is_opened_by_name(route: Route, host: str) -> bool:
     by_name = decide(route.group, route.name, *target).verdict
     by_address = decide(route.group, None, *target).verdict
     return by_address is Verdict.REJECT and by_name is not Verdict.REJECT
+
+
+def _is_cut_off(way: WayOut, asker: Asker) -> bool:
+    """Return whether the client has no way to its last resolver. Another one has then given it the name."""
+    if asker.resolver is None:
+        return False
+    try:
+        way.route_key(socket.SOCK_DGRAM, asker.resolver)
+    except (NotAllowed, OSError):
+        return True
+    return False
 
 
 def _note_keys(group: SenderGroup, client: str, sender: Sender | None, name: str) -> tuple[str, str]:
