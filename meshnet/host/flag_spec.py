@@ -6,6 +6,7 @@ import pwd
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -154,11 +155,26 @@ def flag_warnings(flags: Flags, patterns: Patterns) -> Iterator[str]:
 
 def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> list[dict[str, Any]]:
     direct = _direct_patterns(flags, patterns[0])
-    return [
+    rules = [
         {"from": {key: values}, **rule}
         for key, values in senders.items()
         for rule in _sender_rules(flags, patterns, direct, CLOSED_TOO[key])
     ]
+    must_see = flags.is_confined or flags.deny or flags.is_logged
+    if "users" in senders and must_see and flags.proxy and _is_loopback(flags.proxy.host):
+        # Users keep localhost, where they could ask the upstream for any site themselves.
+        to = {"cidrs": ["host"], "ports": [str(flags.proxy.port)]}
+        rules.append(
+            {"from": {"users": senders["users"]}, "to": to, "transport": "tcp", "action": "proxy", "via": UPSTREAM}
+        )
+    return rules
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: list[str]) -> Iterator[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 If no rule restricts the program, it is connected straight to the upstream. Otherwise the upstream would be a way around
 the rules. meshnet then answers in its place, and treats the request like a connection to the site that it names.
+It also answers for an upstream with a spare, because only a request that it has read can be sent to the spare.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.egress.router import CONNECT_TIMEOUT_SECONDS, BaseRouter
 from meshnet.proxy.egress.state import Route
 from meshnet.proxy.events.stream import EventStream
+from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.tcp.client_address import peek_and_parse
 from meshnet.proxy.tcp.connections import Connection
@@ -39,9 +41,11 @@ async def open_onward(
         return await open_route(route, connection)
     is_restricted = any(_refuses_some_hosts(spec.rules) for spec in route.group.specs)
     is_learning = events.destinations is not None
-    if (is_restricted or is_learning) and upstream.scheme != "https":
+    follows_rules = is_restricted or is_learning
+    has_spare = len(route.upstreams) > 1
+    if (follows_rules or has_spare) and upstream.scheme != "https":
         events.announce(connection)  # a learned policy must allow the upstream's port too
-        return await _serve_request(router, route, connection, open_route)
+        return await _serve_request(router, route, connection, open_route, follows_rules=follows_rules)
     if not route.via:
         return await open_route(route, connection)
     if is_restricted:
@@ -61,9 +65,17 @@ async def _find_dialled_upstream(router: BaseRouter, route: Route) -> ProxyAddre
         with contextlib.suppress(OSError):  # the attempt to use the upstream reports it
             addresses = await proxy_addresses(upstream, route.way)
             is_loopback = any(Endpoint(address, 0).may_reach_loopback for address in addresses)
-            if route.host in (upstream.host, *addresses) and not is_loopback:
+            is_dialled = _stays_on_this_host(route) if is_loopback else route.host in (upstream.host, *addresses)
+            if is_dialled:
                 return upstream
     return None
+
+
+def _stays_on_this_host(route: Route) -> bool:
+    """Return whether a local program connects to this host, on any of whose addresses an upstream may listen."""
+    if not route.group.is_local or route.group.is_sandbox or route.name is not None:
+        return False
+    return route.destination.may_reach_loopback or locate(route.host).place == "own"
 
 
 def _refuses_some_hosts(rules: Rules) -> bool:
@@ -82,10 +94,12 @@ def _takes_remote_hosts(rule: NameRule) -> bool:
 
 
 async def _serve_request(
-    router: BaseRouter, route: Route, connection: Connection, open_route: OpenRoute
+    router: BaseRouter, dialled: Route, connection: Connection, open_route: OpenRoute, *, follows_rules: bool
 ) -> socket.socket:
     request = await _read_request(connection.client_socket)
-    route = router.reroute(route, request.host, request.port)
+    route = router.reroute(dialled, request.host, request.port)
+    if not follows_rules:  # the program has chosen the upstream for this site
+        route = route._replace(decision=dialled.decision, way=dialled.way)
     route.describe(connection)
     connection.destination = route.destination
     connection.address = None if route.name else route.host

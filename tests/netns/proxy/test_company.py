@@ -43,6 +43,24 @@ def test_a_program_that_is_set_to_use_the_upstream_works_within_the_rules(office
         up.stop()
 
 
+@pytest.mark.parametrize("flags", ["--allow a.test", pytest.param("--deny b.test", marks=pytest.mark.long)])
+def test_an_upstream_on_localhost_is_no_way_around_the_rules(office, flags):
+    office.start(office.router, office.with_files(["microsocks", "-i", "::"], hosts="hosts"), 1080)
+    up = office.up("--from-user", 54321, "--workers", 1, "--proxy", "socks5://127.0.0.1:1080", *flags.split())
+    for host in ("127.0.0.1", "[::1]", LAN[4]):
+        options = ("--noproxy", "", "-x", f"socks5h://{host}:1080")
+        assert office.curl("a.test", *options, uid=54321) in WAN.values(), up.output
+        assert office.curl("b.test", *options, uid=54321).startswith("curl:")
+
+
+def test_a_program_that_is_set_to_use_a_dead_upstream_gets_the_spare(office):
+    office.socks()
+    dead = f"http://{RELAY[4]}:3128"
+    upstreams = f"upstreams: {{main: {{url: '{dead}'}}, spare: {{url: '{SOCKS}'}}}}"
+    office.up(office.spec(upstreams + "\nrules: [{from: {interfaces: [br-lan]}, action: proxy, via: [main, spare]}]"))
+    assert office.curl("a.test", "--noproxy", "", "-x", dead) in RELAY.values()
+
+
 def test_a_policy_that_was_learned_with_local_names_and_a_search_list_works(office):
     policy = office.folder / "policy"
     refused = office.folder / "refused"
