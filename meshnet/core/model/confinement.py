@@ -15,11 +15,13 @@ class Confinement(NamedTuple):
     ``specs`` have rules with interfaces, and ``listing`` are those of their rules that list the sender's name.
 
     ``is_indirect``: the socket leads to a resolver or an upstream, and not to the destination that the rules describe.
+    ``confining`` is that of a ``Decision``. These rules hold for any remote address and port.
     """
 
     specs: tuple[Rules, ...]
     listing: Rules
     is_indirect: bool
+    confining: Rules = ()
 
     def limits(self, address: Address, transport: Transport, port: int) -> list[Rules]:
         """Return, for each spec that confines this traffic, the rules of which one must have its interface."""
@@ -30,8 +32,9 @@ class Confinement(NamedTuple):
         bound: Rules = ()
         is_proxied = self.is_indirect
         for rule in rules:
-            is_for_address = rule.takes_address(address)
-            is_for_port = rule.takes_port(transport, port)
+            is_confining = rule in self.confining and address.place == "remote"
+            is_for_address = is_confining or rule.takes_address(address)
+            is_for_port = is_confining or rule.takes_port(transport, port)
             if not (is_for_address or (rule in self.listing and address.place == "remote")):
                 continue
             if rule.interfaces:
@@ -52,14 +55,16 @@ class Confinement(NamedTuple):
         return ()
 
 
-def confinement(sender: SenderGroup, name: str | None, *, is_indirect: bool) -> Confinement | None:
+def confinement(
+    sender: SenderGroup, name: str | None, *, is_indirect: bool, confining: Rules = ()
+) -> Confinement | None:
     """Return what confines the sender's traffic for a name or for an address, or None if no rule has interfaces."""
     specs = sender.specs_with_interfaces
     if not specs:
         return None
     name_rules = sender.listing(name) if name else ()
     listing = (rule for rule in name_rules if any(rule in rules for rules in specs))
-    return Confinement(specs, tuple(listing), is_indirect)
+    return Confinement(specs, tuple(listing), is_indirect, confining)
 
 
 has_interface = matches_interface  # deprecated

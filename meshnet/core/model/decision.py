@@ -53,6 +53,8 @@ class Decision(NamedTuple):
     ``refusal`` is the reason for REJECT. With LOOK_UP, it holds if the name can't be looked up at all.
     ``direct_through``: an earlier rule exempts the address from the upstream if it is routed through one of these.
     ``sets`` has the keys of the kernel sets for ADMIT.
+    ``confining`` has the rules that limit this connection to some interfaces, but only for some families or ports. They
+    must also limit its way to the upstream, whatever that one's family and port are.
     """
 
     verdict: Verdict
@@ -61,6 +63,7 @@ class Decision(NamedTuple):
     refusal: str = ""
     direct_through: tuple[str, ...] = ()
     sets: tuple[str, ...] = ()
+    confining: Rules = ()
 
     @property
     def rejected_by(self) -> str:
@@ -181,11 +184,16 @@ def _combine(matches: Sequence[_Match], target: _Target, subject: str, otherwise
         return _rejection(rule, subject)
     if not rule.via:
         return Decision(Verdict.RELAY, rule)
-    for other in matches:
-        if other.bound and other.last and _bars_upstreams(other.last, other.bound):
-            return _rejection(other.last, subject)
+    confining: Rules = ()
+    for last, bound in matches:
+        if not bound or last is None or last.action != "reject":
+            continue
+        if _bars_upstreams(last, bound):
+            return _rejection(last, subject)
+        if not _covers_every_upstream(last, bound):
+            confining += (*bound, last)
     direct_through = tuple([name for bound_rule in match.bound for name in bound_rule.interfaces])
-    return Decision(Verdict.RELAY, rule, rule.via, "", direct_through)
+    return Decision(Verdict.RELAY, rule, rule.via, "", direct_through, confining=confining)
 
 
 def _precedence(rule: NameRule | None, target: _Target) -> tuple[bool, ...]:
@@ -197,7 +205,11 @@ def _precedence(rule: NameRule | None, target: _Target) -> tuple[bool, ...]:
 def _bars_upstreams(rule: NameRule, bound: Rules) -> bool:
     """Return whether only some addresses are confined to an interface, so that the way to an upstream is not."""
     confines_everything = rule.destinations.remote and any(bound_rule.destinations.remote for bound_rule in bound)
-    return rule.action == "reject" and not confines_everything
+    return not confines_everything
+
+
+def _covers_every_upstream(rejection: NameRule, bound: Rules) -> bool:
+    return rejection.takes_every_name and all(len(rule.destinations.remote) == len(FAMILIES) for rule in bound)
 
 
 def _rejection(rule: NameRule, subject: str) -> Decision:

@@ -165,7 +165,9 @@ class GroupCases:
         elif via := self._first_upstream(decision.rule, question.transport):
             url = parse_proxy_url(self._upstreams[via].url)
             has_address = literal_endpoint(url.host, url.port) is not None
-            limits = self._limits(name, url.host, "tcp", url.port, is_indirect=True) if has_address else []
+            limits = []
+            if has_address:
+                limits = self._limits(name, url.host, "tcp", url.port, is_indirect=True, confining=decision.confining)
             yield DryRun(title, flow, question, decision.rule, f"via {url}", limits, via, decision.direct_through)
 
     def _first_upstream(self, rule: NameRule | None, transport: Transport) -> str:
@@ -177,8 +179,10 @@ class GroupCases:
                 return name
         return ""
 
-    def _limits(self, name: str, host: str, transport: Transport, port: int, *, is_indirect: bool) -> list[Rules]:
-        confined = confinement(self._group, name, is_indirect=is_indirect)
+    def _limits(
+        self, name: str, host: str, transport: Transport, port: int, *, is_indirect: bool, confining: Rules = ()
+    ) -> list[Rules]:
+        confined = confinement(self._group, name, is_indirect=is_indirect, confining=confining)
         address = self._locate(host)
         if not confined or address.place == "own":
             return []

@@ -65,7 +65,7 @@ class BaseRouter(RoutingState, abc.ABC):
         sender = self._routing.identify(group, client, destination, transport)
         if decision.direct_through:
             decision = self._by_route(decision, sender, destination, transport)
-        way = self.way(group, sender, name, is_indirect=bool(decision.via))
+        way = self.onward_way(group, sender, name, decision)
         return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way))  # for speed
 
     def reroute(self, route: Route, host: str, port: int) -> Route:
@@ -76,7 +76,7 @@ class BaseRouter(RoutingState, abc.ABC):
             decision = Decision(Verdict.REJECT, refusal="it is this host, link-local or multicast")
         else:
             decision = self.decide(route.group, name, destination, route.transport)
-        way = self.way(route.group, route.way.sender, name, is_indirect=bool(decision.via))
+        way = self.onward_way(route.group, route.way.sender, name, decision)
         return route._replace(destination=destination, name=name, host=name or host, decision=decision, way=way)
 
     def _by_route(self, decision: Decision, sender: Sender | None, target: Endpoint, transport: Transport) -> Decision:
@@ -104,7 +104,8 @@ class BaseRouter(RoutingState, abc.ABC):
         if not allowed:
             raise NotAllowed(decision.refusal, decision.rejected_by)
         if decision.via:  # given the name, the upstream might find an address that wasn't checked
-            final = route._replace(host=host, decision=decision, way=indirect)
+            way = self.onward_way(route.group, route.way.sender, route.name, decision)
+            final = route._replace(host=host, decision=decision, way=way)
             return final.through(route.via) if final.upstreams == route.upstreams else final, ()
         return route, tuple(host for host, decision in allowed.items() if not decision.via)
 
@@ -196,7 +197,7 @@ class BaseRouter(RoutingState, abc.ABC):
             decision = self._decide_routed_address(fresh, route.host)
         if fresh.name != route.name or decision.verdict is not Verdict.RELAY or route.via not in upstreams_of(decision):
             return None
-        way = self.way(group, fresh.way.sender, route.name, is_indirect=bool(route.via))
+        way = self.onward_way(group, fresh.way.sender, route.name, decision)
         return fresh._replace(host=route.host, decision=decision, way=way).through(route.via)
 
     def has_same_upstream(self, route: Route, name: str) -> bool:

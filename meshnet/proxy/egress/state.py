@@ -125,6 +125,12 @@ class RoutingState:
             return OWN_WAY
         return WayOut(self._routing, sender, confinement(group, name, is_indirect=is_indirect))
 
+    def onward_way(self, group: SenderGroup, sender: Sender | None, name: str | None, decision: Decision) -> WayOut:
+        """Return the way to the decision's upstream, or without one to the destination."""
+        if not (decision.via and decision.confining):
+            return self.way(group, sender, name, is_indirect=bool(decision.via))
+        return WayOut(self._routing, sender, confinement(group, name, is_indirect=True, confining=decision.confining))
+
     def upstream(self, via: str) -> ProxyAddress | None:
         """Return the upstream of that name, or None for no name. Raises ConnectionError if it can't be used."""
         upstream = self.plan.upstreams.get(via, "it was removed from the spec") if via else None

@@ -7,6 +7,7 @@ from tests.leaks.law.far_end import DIRECT
 from tests.leaks.law.oracle import SenderRules, is_proxy_of
 from tests.leaks.law.specs import uses_own_proxy
 from tests.leaks.law.world import (
+    APP,
     DNS_PORT,
     FAMILIES,
     FORWARD_TARGET,
@@ -79,7 +80,9 @@ class Judge:
             return None  # it no longer leaves by the interface that another spec demands
         elif way == "forward":
             flows.append(flows[0]._replace(address=FORWARD_TARGET[flows[0].family]))
-            if self._surroundings.firewall or self._exit_of(flows[-1]) != WAN:
+            # The client keeps its address, and Docker drops what other hosts send to a container's address.
+            is_guarded = self._attempt.sender == APP and self._surroundings.neighbour.name == "docker"
+            if is_guarded or self._surroundings.firewall or self._exit_of(flows[-1]) != WAN:
                 return None
         if (self._may_be_synthetic or self._is_relayed) and any(map(self._is_proxy_rejected, flows)):
             return None
@@ -124,6 +127,8 @@ class Judge:
         for spec in self._specs:
             if has_local_upstream and spec.confines(flow, exits[0]):
                 continue  # as in ``confines_helper``: nothing has left this host, and the upstream has its own user
+            if flow != attempt.flow() and spec.first_rule(flow, exits[0])["action"] == "proxy":
+                continue  # the upstream for the other family may lack UDP, but the client's family chooses
             if all(spec.way(flow, interface) == REJECT for interface in exits):
                 yield f"{spec.name} rejects it: {spec.first_rule(flow, exits[0])}"
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:

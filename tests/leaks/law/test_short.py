@@ -24,6 +24,18 @@ def test_a_restriction_opens_nothing(backend, number):
     assert result.checks["attempts"] == len(round_.all_attempts)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "drawn",
+    [
+        pytest.param((1002, "iptables-nft", 3), id="a cgroup rule that nft lists without its path"),
+        pytest.param((1005, "iptables-legacy", 3), id="a VPN for one family, and a resolver outside it"),
+    ],
+)
+def test_rare_combinations(drawn):
+    assert not play(draw(*drawn), PATIENCE_SECONDS).findings
+
+
 def test_the_long_form_leaves_out_no_field():
     assert additions_of(THIS_CHECKOUT) == tuple(ADDITIONS)
 

@@ -4,6 +4,7 @@ import pytest
 
 from meshnet.core.compiler.pipeline import compile_policy
 from meshnet.core.model.cidr import parse_address
+from meshnet.core.model.confinement import confinement
 from meshnet.core.model.decision import Verdict, decide, decide_answer
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.name_policy import Address
@@ -62,3 +63,31 @@ def test_a_rule_after_the_rejection_of_a_name_does_not_admit_it():
         head="names: {addresses: real}",
     )
     assert group.rules[2].admits not in decide_answer(group, "a.test", IPV4).sets
+
+
+@pytest.mark.parametrize(
+    ("allowed", "rejected", "is_confined"),
+    [
+        ("any", "cidrs: [any]", True),
+        ("any", "ports: [443]", True),
+        ("'::/0'", "cidrs: [any]", True),
+        ("'::/0'", "cidrs: ['::/0']", True),
+        ("any", "ports: [25]", False),
+    ],
+)
+def test_a_connection_that_needs_a_vpn_reaches_its_upstream_only_through_it(allowed, rejected, is_confined):
+    header = "apiVersion: meshnet/v1\nkind: Host\n"
+    lan = "from: {interfaces: [lan0]}"
+    proxy = f"""{header}name: proxy
+upstreams: {{out: {{url: 'socks5://203.0.113.9:1080'}}}}
+rules: [{{{lan}, action: proxy, via: out}}]"""
+    vpn = f"""{header}name: vpn
+rules:
+- {{{lan}, to: {{cidrs: [{allowed}], interfaces: [wg0]}}, action: direct}}
+- {{{lan}, to: {{{rejected}}}, action: reject}}"""
+    specs = parse_spec(proxy, "proxy"), parse_spec(vpn, "vpn")
+    (group,) = compile_policy(specs, Facts()).proxies["proxy"].groups()
+    decision = decide(group, None, IPV6, 443, "tcp")
+    assert decision.via == "out"
+    way = confinement(group, None, is_indirect=True, confining=decision.confining)
+    assert bool(way.limits(IPV4, "tcp", 1080)) == is_confined
