@@ -24,6 +24,7 @@ from meshnet.core.reconciler.session import CLASH_WARNING, Session
 from meshnet.core.reconciler.session import BackendOption as Backend
 from meshnet.host import applied_specs
 from meshnet.host import confirm as unconfirmed
+from meshnet.host.backlog import forget_abandoned
 from meshnet.host.change_results import Changes, describe_changes
 from meshnet.host.connection_notices import end_proxied, with_connections
 from meshnet.host.drain import drain as drain_namespace
@@ -278,6 +279,7 @@ def _remove_all(session: Session, *, dry_run: bool, reset: bool) -> Changes:
         return with_connections(describe_changes(session, session.removal_changes()), read, reset=False)
     ended = end_proxied(read) if reset else 0
     change_set = applied_specs.remove_all(session)
+    forget_abandoned(session.namespace)
     unconfirmed.cancel_rollback(session)
     return with_connections(describe_changes(session, change_set), read, reset=reset, ended=ended)
 

@@ -1,7 +1,8 @@
-"""Tell ``status`` what the running supervisors were asked for, and have not put in force.
+"""Tell ``status`` what the supervisors were asked for, and have not put in force.
 
 Each supervisor keeps a file, which counts only while it is locked. A unit's folder or spec has its own file, because
 ``systemctl reload`` applies it in another process, which leaves its failures there for the service to retry.
+The files that a folder has pending also count after their watch has ended, because they are still not in force.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from meshnet.core.kernel import debug
+from meshnet.core.kernel import debug, netns_life
 from meshnet.core.kernel.netns import Namespace, open_namespace
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.host import store
@@ -28,6 +29,10 @@ MAX_BYTES = 1 << 20
 READ_ATTEMPTS = 3
 FOLDER_SUFFIX = ".folder"
 RELOAD_FAILED = "the last reload failed: "
+ABANDONED = (
+    "no watch is retrying this. Correct it and run `meshnet watch --dir FOLDER --once`, "
+    "or give up all specs with `meshnet remove`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +99,7 @@ class BacklogFile:
         if self._file is None:
             return
         with self._file, debug.suppress(OSError):
-            if not _is_held(self._file):  # by another watch of the same folder
+            if not (self.read().pending or _is_held(self._file)):  # another watch of the folder may hold it
                 self._path.unlink()
         self._file = None
 
@@ -124,20 +129,41 @@ def as_reload(spec_path: Path) -> Iterator[None]:
 
 
 def read_unmet(namespace: Namespace) -> list[Unmet]:
-    """Return what the running supervisors owe. Raises OSError or ValueError if that is unknown."""
-    if not store.is_private(store.DIRECTORY.parent):
-        return []
+    """Return what the supervisors owe. Raises OSError or ValueError if that is unknown."""
     unmet: list[Unmet] = []
-    for path in sorted(store.DIRECTORY.parent.glob(f"{_prefix(namespace)}*")):
+    for path in _paths(namespace):
         with contextlib.suppress(FileNotFoundError), _open(path, os.O_RDONLY) as file:
             if not path.stat().st_size:  # its supervisor has yet to lock it
                 continue
             if _is_held(file):
                 unmet += _read(file).unmet
-            elif path.suffix != FOLDER_SUFFIX:
+            elif path.suffix == FOLDER_SUFFIX:
+                unmet += _abandoned(namespace, _read(file))
+            else:
                 with debug.suppress(OSError):
                     path.unlink()  # its supervisor was killed
     return list(dict.fromkeys(unmet))
+
+
+def forget_abandoned(namespace: Namespace) -> None:
+    """Delete the backlogs of the supervisors that have ended."""
+    for path in _paths(namespace):
+        with debug.suppress(OSError), _open(path, os.O_RDONLY) as file:
+            if path.stat().st_size and not _is_held(file):
+                path.unlink()
+
+
+def _abandoned(namespace: Namespace, backlog: Backlog) -> list[Unmet]:
+    # Without a cookie, the file may be that of a dead namespace with the same inode.
+    is_same_namespace = netns_life.cookie(namespace) or netns_life.belongs_to_init(namespace)
+    if not (backlog.pending and is_same_namespace):
+        return []
+    return [Unmet("", f"{unmet.problem}; {ABANDONED}") for unmet in backlog.unmet]
+
+
+def _paths(namespace: Namespace) -> list[Path]:
+    directory = store.DIRECTORY.parent
+    return sorted(directory.glob(f"{_prefix(namespace)}*")) if store.is_private(directory) else []
 
 
 def parse_backlog(data: bytes) -> Backlog:
@@ -183,7 +209,7 @@ def _is_held(file: BinaryIO) -> bool:
 
 
 def _prefix(namespace: Namespace) -> str:
-    return f"backlog.{namespace.device}.{namespace.inode}."
+    return f"backlog.{namespace.device}.{namespace.inode}.{netns_life.cookie(namespace)}."
 
 
 def _folder_name(folder: Path) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -25,8 +27,9 @@ from meshnet.proxy.events.advice import FlagAdvice, advise_for_spec
 from meshnet.proxy.events.learning import LearnedPolicy
 from meshnet.proxy.policy.access import AccessRules, RuleIndex, build_access_rules
 from meshnet.proxy.runtime.limits import require_files
+from meshnet.service.goal import Clock
 from meshnet.service.kernel_refusals import KernelRefusals
-from meshnet.service.reloads import Reloads
+from meshnet.service.reloads import EDIT_SECONDS, Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log, say
 from meshnet.service.supervisor.followers import await_followers
@@ -47,7 +50,8 @@ class SpecArguments:
         self.passwords: Passwords = flags.passwords if flags else {}
         self.policy = flags.policy if flags else None
         self.paths = [self.policy] if self.policy else files
-        self._policy_state: object = None
+        self._policy_state: list_files.Signature | None = None
+        self._missing_since = math.inf
         self.access = build_access_rules()
 
     def read(self, *, warns: bool = True) -> list[AnySpec]:
@@ -95,12 +99,18 @@ class SpecArguments:
         if self.policy:
             self._policy_state = list_files.signature(self.policy)
 
-    def has_new_policy(self) -> bool:
-        """Return whether the policy file has changed, and is no longer being written."""
+    def has_new_policy(self, clock: Clock = time.monotonic) -> bool:
+        """Return whether the policy file has changed or is gone, and is no longer being written."""
         if not self.policy:
             return False
-        state = list_files.state(self.policy, self._policy_state)
-        return isinstance(state, list_files.Signature) and state.is_regular and state != self._policy_state
+        last = self._policy_state
+        state = list_files.state(self.policy, last)
+        if isinstance(state, list_files.Unfinished) or (state and state.is_regular):
+            self._missing_since = math.inf
+            return isinstance(state, list_files.Signature) and state != last
+        self._missing_since = min(self._missing_since, clock())
+        was_file = last is not None and last.is_regular
+        return was_file and clock() >= self._missing_since + EDIT_SECONDS
 
 
 def _rejects_the_rest(rule: HostRule) -> bool:

@@ -2,6 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshnet.core.kernel import netns_life
 from meshnet.host import store
 from tests.unit.service.fakes import Clock
 
@@ -16,4 +17,5 @@ def namespace(tmp_path, monkeypatch):
     """Stands for a namespace whose files are in a temporary /run/meshnet."""
     (tmp_path / "run").mkdir(0o700)
     monkeypatch.setattr(store, "DIRECTORY", tmp_path / "run" / "specs")
-    return SimpleNamespace(device=4, inode=7)
+    monkeypatch.setattr(netns_life, "cookie", lambda namespace: namespace.cookie)
+    return SimpleNamespace(device=4, inode=7, cookie=1)

@@ -4,7 +4,16 @@ import pytest
 
 from meshnet.core.model.errors import ToolError
 from meshnet.core.model.observed.health import ProxyHealth
-from meshnet.host.backlog import Backlog, BacklogFile, Unmet, hand_over, parse_backlog, read_unmet
+from meshnet.host.backlog import (
+    ABANDONED,
+    Backlog,
+    BacklogFile,
+    Unmet,
+    forget_abandoned,
+    hand_over,
+    parse_backlog,
+    read_unmet,
+)
 from meshnet.host.status import with_unmet
 from meshnet.host.status_report import SpecStatus, Status
 from meshnet.service.watch.folder_loads import FolderLoads
@@ -13,6 +22,7 @@ from meshnet.service.watch.spec_folder import Loaded
 from tests.unit.service.fakes import HeldRunner
 
 SKIPPED = Backlog((Unmet("lan.yaml", "skipped"),), ("lan.yaml",), is_start=True)
+LEFT = [Unmet("", f"skipped; {ABANDONED}")]
 REJECTED = Backlog((Unmet("lan", "rejected"),), ("lan.yaml", "user.yaml"), ("lan.yaml",))
 
 
@@ -86,11 +96,27 @@ def test_a_load_that_crashes_is_logged_once_and_retried(folder, namespace):
 def test_only_the_backlog_of_a_folder_outlasts_a_crash(folder, namespace, tmp_path):
     files = BacklogFile(namespace, tmp_path), BacklogFile(namespace)
     run_apart(lambda: [file.write(SKIPPED) for file in files])
-    assert read_unmet(namespace) == [] and len(list((tmp_path / "run").iterdir())) == 1
+    assert read_unmet(namespace) == LEFT and len(list((tmp_path / "run").iterdir())) == 1
     folder.loads.start(is_applied=True)
     assert read_unmet(namespace) == list(SKIPPED.unmet)
     folder.run_for(9)
     assert folder.calls == [(SKIPPED, True)]
+
+
+@pytest.mark.parametrize("ending", ["reload", "remove", "new namespace"])
+def test_a_skipped_file_counts_after_its_watch_has_stopped(folder, namespace, tmp_path, ending):
+    folder.result = SKIPPED
+    folder.loads.start(is_applied=False)
+    forget_abandoned(namespace)
+    folder.loads.close()
+    assert read_unmet(namespace) == LEFT
+    if ending == "reload":
+        hand_over(namespace, tmp_path, Backlog())
+    elif ending == "remove":
+        forget_abandoned(namespace)
+    else:
+        namespace.cookie += 1
+    assert read_unmet(namespace) == []
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff", b"[]", b"{}", b'{"unmet": [1]}', b"[" * 9999], ids=range(6))
