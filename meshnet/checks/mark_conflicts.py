@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from meshnet.core.model.hooks import BaseChain
+from meshnet.core.model.hooks import BUILT_IN_CHAINS, BaseChain
 from meshnet.core.model.marks import FULL_MASK
 from meshnet.core.model.names import COMMENT_PREFIX, MARK_MASK
 from meshnet.core.model.text import printable
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.connmark import RestoreMark
 from meshnet.core.rules.extensions.mark import SetMark
 from meshnet.core.rules.extensions.sockets import HasSocket
@@ -18,7 +19,7 @@ from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.extensions.unknown import UnknownTarget
 from meshnet.core.rules.match import Target
 from meshnet.core.rules.nftables.arithmetic import ComputeMark
-from meshnet.core.rules.ruleset import Rule, RuleSet
+from meshnet.core.rules.ruleset import Chain, Rule, RuleSet
 from meshnet.core.rules.walk import ChainWalker, Conditions, targets
 from meshnet.diagnosis.subject import LoadedRules
 
@@ -46,14 +47,20 @@ def _conflicts(rules: RuleSet) -> Iterator[tuple[str, str]]:
 def rules_in_other_tables(
     rules: RuleSet, selects: Callable[[BaseChain], bool], may_hold: Callable[[Conditions], bool] = lambda _: True
 ) -> Iterator[tuple[str, Rule]]:
-    """Yield each rule that the selected base chains lead to, with its table's name. Skip tables that meshnet uses.
+    """Yield each rule that the selected base chains lead to, with its table's name. Skip chains that meshnet uses.
 
     A jump is followed only if its conditions ``may_hold``.
     """
     for table in rules.tables:
-        if not any(_is_own(rule) for chain in table.chains for rule in chain.rules):
-            chains = ChainWalker(table, lambda conditions, _: may_hold(conditions)).from_hooks(selects)
-            yield from ((table.name, rule) for chain in chains for rule in chain.rules)
+        if any(_is_own(rule) for chain in table.chains for rule in chain.rules):
+            table = replace(table, chains=tuple(filter(_is_foreign, table.chains)))
+        chains = ChainWalker(table, lambda conditions, _: may_hold(conditions)).from_hooks(selects)
+        yield from ((table.name, rule) for chain in chains for rule in chain.rules)
+
+
+def _is_foreign(chain: Chain) -> bool:
+    """Return whether meshnet can't overrule a chain of its table. nft can add base chains beside the built-in ones."""
+    return chain.name not in BUILT_IN_CHAINS["mangle"] and not any(map(_is_own, chain.rules))
 
 
 def _decides_route(base: BaseChain) -> bool:

@@ -29,6 +29,7 @@ from meshnet.core.rules.nftables.parse import ListedTable
 from meshnet.core.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.core.rules.unread import Unread, unread_table
 from meshnet.diagnosis.observe.nft_tables import find_listing, listed_rules, unread_rules, with_true_elements
+from meshnet.diagnosis.observe.own_rules import with_own_rules
 from meshnet.simulate.chains import validate_rules
 
 NFT_FAMILY = {4: "ip", 6: "ip6"}
@@ -120,6 +121,8 @@ def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:
         tables = []
         for dump in state.variants:
             covered_by_nft = covered if dump.variant == "nft" else set()
+            if covered_by_nft & BUILT_IN_CHAINS.keys():
+                nft_rules = [with_own_rules(listed, dump.text, family) for listed in nft_rules]
             for table in _parse_iptables(dump, family, covered_by_nft, unread):
                 tables.append((dump.variant, table))
         named = list(_with_distinct_names(tables))

@@ -3,7 +3,9 @@
 import pytest
 
 import meshnet
+from meshnet.diagnosis.observe.active_rules import read_active_rules
 from tests.leaks.programs import Loaded
+from tests.netns.rigging.shell import sh
 from tests.netns.rigging.specs import host
 
 TPROXY = "rules: [{from: {interfaces: [lan0]}, action: tproxy, port: 12345}]"
@@ -36,3 +38,21 @@ def test_a_rule_in_another_table_is_named(namespace, backend, program, tool, rul
 def test_a_rule_that_meshnet_overrules_or_that_has_other_bits_is_no_conflict(namespace, program, tool):
     Loaded(program, tool, is_first=True).load(namespace)
     assert not conflicts(namespace, TPROXY, "iptables-nft")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ip", ["ip", "ip6"])
+def test_own_rules_are_recognised_beside_a_rule_that_iptables_cannot_list(namespace, ip):
+    def own_rules():
+        rule_sets = read_active_rules(namespace).rules
+        return {(rules.family, rule) for rules in rule_sets for rule in rules.rules() if rule.id}
+
+    assert not conflicts(namespace, TPROXY, "iptables-nft")
+    before = own_rules()
+    sh(namespace, f"nft 'add chain {ip} mangle other; add rule {ip} mangle FORWARD counter jump other'")
+    sh(namespace, f"nft 'insert rule {ip} mangle PREROUTING tcp dport {{ 1, 2 }} ct state new accept'")
+    assert own_rules() == before
+    assert not conflicts(namespace, TPROXY, "iptables-nft")
+    sh(namespace, f"nft 'add chain {ip} mangle later {{ type filter hook prerouting priority 0; }}'")
+    sh(namespace, f"nft 'add rule {ip} mangle later meta mark set 0'")
+    assert len(conflicts(namespace, TPROXY, "iptables-nft")) == 1
