@@ -30,9 +30,11 @@ from meshnet.diagnosis.observe.active_rules import ActiveRules
 from meshnet.diagnosis.observe.namespace import read_namespace
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.host import applied_specs, store
+from meshnet.host.health.proxies import read_applications
 from meshnet.host.health.supervised import connect_workers
 from meshnet.host.losses import Losses, find_losses, is_written_by_istio
 from meshnet.host.probe_counts import record_probes
+from meshnet.probe.cases.backends import locate
 from meshnet.probe.cases.clash import CLASH_PROBE, CLASH_PROBE_NEEDS
 from meshnet.probe.cases.subject import Subject, without_cgroups
 from meshnet.probe.checks.clashing_clients import check_backend_clash, check_redirect_clash
@@ -76,7 +78,8 @@ class Verifier:
         self._has_stand_ins = False
         subject = replace(self._build_subject(), routing=spec.routing)
         self._scene = read_scene(session.namespace, subject.interception or subject.intent.sidecar, self._read_routes())
-        self._subject = self._with_families_in_use(subject)
+        backends = locate(read_applications(session.namespace, spec.name), self._scene.listeners)
+        self._subject = self._with_families_in_use(replace(subject, backends=tuple(backends)))
         self._drift = self._find_drift()
 
     def run(self) -> Verification:
@@ -396,16 +399,21 @@ class Verifier:
         links = [link for link in facts.reply_links if link.name in own.reply_interfaces]
         intent = self._subject.intent
         intent = replace(intent, return_path=own.return_path and intent.return_path, backend=own.backend)
-        conversations = check_return_path(namespace, intent, families)
+        remote_families = tuple(filter(self._subject.may_have_remote_backend, families))
+        conversations = [
+            probe
+            for probe in check_return_path(namespace, intent, families)
+            if probe.ok or self._subject.may_use_return_path(probe.flow)
+        ]
         self._answered.update(conversations)
         results = [
             *conversations,
             *check_backend_routes(intent, families, has_drift=bool(self._drift)),
             *check_reply_links(intent, links, has_drift=bool(self._drift)),
         ]
-        faults = list(check_settings(namespace, own, families))
+        faults = list(check_settings(namespace, own, remote_families))
         try:
-            faults += check_source_nat(namespace, intent, families)
+            faults += check_source_nat(namespace, intent, remote_families)
         except ToolError as error:
             self._notices.append(f"cannot check whether a NAT rule replaces the client's address: {error.message}")
         self._notices += dict.fromkeys(remedy for _, remedy in faults)

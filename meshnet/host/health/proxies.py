@@ -10,10 +10,12 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.abstract_sockets import abstract_names, connect_abstract
 from meshnet.core.kernel.netlink.sockets import read_listeners
 from meshnet.core.kernel.netns import Namespace, NamespaceRef, open_namespace
 from meshnet.core.model.errors import MeshnetError, describe_error
+from meshnet.core.model.observed.application import Application
 from meshnet.core.model.observed.health import MAX_PORTS, MAX_PROXIES, Fault, ProxyHealth
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.ports import MAX_PORT, Transport
@@ -51,6 +53,18 @@ def read_health(namespace: Namespace, stored: Stored) -> tuple[ProxyHealth, ...]
     deadline = time.monotonic() + TIMEOUT_SECONDS
     running = (*_read_namespace(namespace, stored, deadline), *_read_containers(namespace, deadline))
     return (*read_supervised_health(namespace, stored, running), *running)[:MAX_PROXIES]
+
+
+def read_applications(namespace: Namespace, spec_name: str) -> tuple[Application, ...]:
+    """Return the targets of the running ``unwrap`` that has stored a spec, or () if they are unknown."""
+    if not _is_unwrap(spec_name):
+        return ()
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    with debug.suppress(OSError, ValueError), contextlib.ExitStack() as stack, namespace.entered():
+        command = _connect(abstract_names(PREFIX), (), (), stack).get(spec_name, _Command())
+        reports = [_receive(connection, deadline) for connection in command.connections]
+        return tuple(sorted({application for report in reports for application in report.applications}))
+    return ()
 
 
 def _read_containers(namespace: Namespace, deadline: float) -> Iterator[ProxyHealth]:

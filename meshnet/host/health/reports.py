@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from meshnet.core.model.cidr import Family, format_address, parse_address
 from meshnet.core.model.errors import InvalidValue
+from meshnet.core.model.observed.application import Application
 from meshnet.core.model.ports import MAX_PORT, Transport
 from meshnet.core.model.text import printable
 from meshnet.proxy.health.outcomes import MAX_FAILURE_TIMES, MAX_TARGETS
@@ -68,6 +69,7 @@ class Report:
     ports: tuple[int, ...]
     headers: tuple[Headers, ...]
     targets: tuple[Target, ...]
+    applications: tuple[Application, ...] = ()
 
 
 def parse_report(data: bytes) -> Report:
@@ -81,6 +83,11 @@ def parse_report(data: bytes) -> Report:
             tuple(_integer(port, MAX_PORT) for port in _list(document["ports"], MAX_PORT)),
             tuple(_headers(name, part["headers"]) for name, part in parts),
             tuple(_target(name, entry) for name, part in parts for entry in _list(part["targets"], 2 * MAX_TARGETS)),
+            tuple(
+                Application(name, *_address(host), _integer(port, MAX_PORT))
+                for name, _ in parts
+                for host, port in _list(document.get("applications", []), MAX_TARGETS)
+            ),
         )
     except (TypeError, LookupError, RecursionError, InvalidValue) as error:
         raise ValueError("invalid report") from error

@@ -17,6 +17,7 @@ from meshnet.core.model.intent import Intent
 from meshnet.core.model.names import is_mac
 from meshnet.core.model.spec import Interfaces, Routing, Spec
 from meshnet.core.model.value import replace
+from meshnet.probe.cases.backends import Backend
 from meshnet.probe.cases.captures import capture_probes, client_interfaces, exit_interfaces
 from meshnet.probe.cases.flows import Probe, generate_probes
 from meshnet.probe.cases.layout import NetworkLayout
@@ -58,10 +59,23 @@ class Subject:
     proxy_ports: tuple[tuple[str, int], ...] = ()
     live_intent: Intent | None = None  # with the addresses that are admitted now
     routing: Routing = Routing()  # of this spec alone
+    backends: tuple[Backend, ...] = ()  # empty unless they are known
 
     @property
     def servers(self) -> list[str]:
         return list(dict.fromkeys(name for name, _ in self.proxy_ports))
+
+    def may_have_remote_backend(self, family: Family) -> bool:
+        """Return whether replies on the return path may come from another host or a container."""
+        remote_families = {backend.application.family for backend in self.backends if not backend.is_local}
+        return not self.backends or family in remote_families
+
+    def may_use_return_path(self, flow: Flow) -> bool:
+        """Return whether real requests may go the same way as a proxy's flow to a made-up server."""
+        kinds = {(backend.application.transport, backend.application.family) for backend in self.backends}
+        if kinds and (flow.transport, flow.family) not in kinds:
+            return False
+        return flow.interface == "lo" or self.may_have_remote_backend(flow.family)
 
     def testbed(self, pod: Namespace, peer: Namespace | None) -> ProbeTestbed:
         if self.interception:

@@ -12,13 +12,13 @@ from functools import partial
 from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.packet_headers import Segment
 from meshnet.core.model import value
-from meshnet.core.model.cidr import Family, format_address
+from meshnet.core.model.cidr import LOOPBACK, Family, format_address
 from meshnet.core.model.hostname import join_host_port
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.text import printable
 from meshnet.core.rules.packet import ACK, RST, SYN
 from meshnet.probe.legs.checkpoints import Checkpoints, Hook, Sighting
-from meshnet.probe.legs.leg import Leg
+from meshnet.probe.legs.leg import Leg, LegKind
 from meshnet.probe.legs.outside import Outside, Untestable
 from meshnet.probe.legs.scene import Identity, owner_of
 from meshnet.probe.listen import ListenerConfig
@@ -200,6 +200,9 @@ class Exchange:
         try:
             self._send_as_server(_reversed(received))
         except OSError as error:
+            is_from_loopback = LOOPBACK[received.family].contains(received.family, received.destination)
+            if is_from_loopback and self._leg.kind is LegKind.RETURN_PATH:
+                return  # a raw socket is routed without its ports, so ``check_return_path`` tests this reply
             raise Loss(turn, f"cannot be sent: {error.strerror}") from error
         self._check_reply(turn, self._follow(turn, _is_opening)[-1])
 

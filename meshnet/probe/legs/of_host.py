@@ -7,8 +7,10 @@ from collections.abc import Iterable, Iterator
 from meshnet.core.model.cidr import LOCALHOST
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
+from meshnet.core.model.names import SIDECAR_ID
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
+from meshnet.probe.cases.backends import Backend
 from meshnet.probe.cases.flows import TRANSPORTS
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import FIRST_APP_ID, return_path_senders, sample
@@ -74,6 +76,22 @@ def return_path_legs(intent: Intent, scene: Scene, layout: NetworkLayout, predic
         for flow in flows:
             if predict(flow).disposition == "direct":
                 yield Leg(LegKind.RETURN_PATH, flow, Prediction("direct", path.origin), may_be_blocked=True)
+
+
+def backend_legs(backends: Iterable[Backend], scene: Scene, layout: NetworkLayout, predict: Predictor) -> Iterator[Leg]:
+    """Yield the connections of ``unwrap`` to its real targets. A firewall that stops one also stops the requests."""
+    for backend in backends:
+        transport, family, address, port = backend.application
+        peers = (peer for link in scene.attachments if link.family == family for peer in link.peers)
+        client = next((peer for peer in peers if peer != address), None)
+        if client is None or family not in layout.families:
+            continue
+        port = port if backend.is_certain else SPARE_PORT
+        flow = Flow("out", family, transport, client, address, port, backend.interface, SIDECAR_ID, SIDECAR_ID)
+        flow = replace(flow, transparent=True)
+        if predict(flow).disposition == "direct":
+            predicted = Prediction("direct", "routing.returnPath")
+            yield Leg(LegKind.RETURN_PATH, flow, predicted, may_be_blocked=not backend.is_certain)
 
 
 def reply_interface_legs(

@@ -80,7 +80,9 @@ def _choose_legs(
         first_packets = [probe for probe in first_packets if probe.flow.forwarded]  # those of the pod's guests
     sidecar = subject.interception or subject.intent.sidecar
     legs += of_host.intercepted_legs(sidecar, first_packets, layout, predict)
-    if subject.routing.return_path:
+    if subject.backends:
+        legs += of_host.backend_legs(subject.backends, scene, layout, predict)
+    elif subject.routing.return_path:
         legs += of_host.return_path_legs(subject.intent, scene, layout, predict)
     legs += of_host.reply_interface_legs(subject.routing.reply_interfaces, scene, layout, predict)
     return legs
@@ -169,7 +171,8 @@ class LegRun:
             self._skip(leg, str(error))
         except Loss as loss:
             problem = f"the {loss.turn.name} {loss.fate}"
-            may_be_blocked = leg.may_be_blocked or (self._is_shared and not leg.has_local_server)
+            is_to_any_host = not leg.has_local_server and leg.kind is not LegKind.RETURN_PATH
+            may_be_blocked = leg.may_be_blocked or (self._is_shared and is_to_any_host)
             if may_be_blocked and loss.turn.is_first and loss.firewall:
                 self._skip(leg, problem)
                 return

@@ -101,18 +101,26 @@ def _is_root(client: socket.socket) -> bool:
 
 
 class HealthServer(Reports):
-    """Reports the ``outcomes`` of each transport, and the ``ports`` that the proxy listens on."""
+    """Reports the ``outcomes`` of each transport, the ``ports`` that the proxy listens on, and unwrap's targets."""
 
-    def __init__(self, listener: socket.socket | None, ports: Iterable[int], outcomes: Mapping[str, Outcomes]) -> None:
+    def __init__(
+        self,
+        listener: socket.socket | None,
+        ports: Iterable[int],
+        outcomes: Mapping[str, Outcomes],
+        applications: Iterable[Endpoint] = (),
+    ) -> None:
         super().__init__(listener, self.report)
         self._ports = sorted(ports)
         self._outcomes = outcomes
+        self._applications = [(endpoint.host, endpoint.port) for endpoint in applications]
 
     def report(self) -> bytes:
         """Return one JSON object. Its times are ages in seconds, because the reader may have another clock."""
         now = time.monotonic()
         transports = {name: _describe(outcomes, now) for name, outcomes in self._outcomes.items()}
-        return json.dumps({"version": REPORT_VERSION, "ports": self._ports, "transports": transports}).encode()
+        report = {"version": REPORT_VERSION, "ports": self._ports, "transports": transports}
+        return json.dumps({**report, "applications": self._applications}).encode()
 
 
 def _describe(outcomes: Outcomes, now: float) -> dict[str, Any]:

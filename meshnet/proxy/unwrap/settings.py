@@ -62,6 +62,10 @@ class Unwrap:
     def target_port(self, target: Endpoint, listener_port: int) -> int:
         return target.port or listener_port + self.port_shift
 
+    def first_destination(self, target: Endpoint) -> Endpoint:
+        """Return a target with the port that the first listener leads to."""
+        return target._replace(port=self.target_port(target, self.listen[0].port))
+
     def proxy_settings(self) -> Settings:
         is_udp = self.transport == "udp"
         return Settings(

@@ -119,7 +119,8 @@ class Worker:
         trust: Callable[[Sequence[int]], None],
     ) -> None:
         ports = {endpoint.port for endpoint in self._unwrap.listen}
-        HealthServer(self._health_socket, ports, {self._unwrap.transport: ledger.outcomes}).start()
+        applications = map(self._unwrap.first_destination, self._unwrap.targets)
+        HealthServer(self._health_socket, ports, {self._unwrap.transport: ledger.outcomes}, applications).start()
         await obey(control, serve, self._log, ledger, proxy.drain if proxy else None, {TRUST: trust})
 
 

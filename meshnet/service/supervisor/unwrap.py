@@ -38,7 +38,7 @@ from meshnet.service.supervisor.services import Supervisor as Supervisor
 from meshnet.service.supervisor.slow_step import SlowStep
 from meshnet.service.supervisor.unwrap_rules import Rules, spec_name
 from meshnet.service.supervisor.unwrap_sessions import carried_over, fill_sessions
-from meshnet.service.supervisor.unwrap_warnings import target_warnings
+from meshnet.service.supervisor.unwrap_warnings import TargetChecks
 from meshnet.service.watch.readings import is_gone
 
 REPAIR_RETRY_SECONDS = 10.0
@@ -101,6 +101,7 @@ class UnwrapService(Service):
         self._next_path: _ReturnPath | None = None
         self._old_paths: list[_ReturnPath] = []
         self._targets = unwrap.targets
+        self._target_checks = TargetChecks()
         self._removals = Goal(None, self._clock, REPAIR_RETRY_SECONDS)
         self._repairs = Goal(None, self._clock, REPAIR_RETRY_SECONDS)
         self._engine: SlowStep[NamespaceRef] = SlowStep()
@@ -148,13 +149,17 @@ class UnwrapService(Service):
             self._require_unlocked(self._namespace)  # the present workers serve until new ones can start
             self.retire_workers()
             return
-        self._check_addresses()
+        if self._clock() >= self._addresses_due:
+            self._addresses_due = self._clock() + ADDRESS_POLL_SECONDS
+            self._check_addresses()
+            self._target_checks.repeat(self._namespace, self._log)
         self._repair_rules()
 
     def problems(self) -> list[str]:
         problems = super().problems()
         problems += (error.message for error in self._listeners.errors.values())
         problems += (f"it listens on {host}, which this host no longer has" for host in self._lost_addresses)
+        problems += self._target_checks.problems
         if self._repairs.problem:
             problems.append(f"cannot restore the rules: {self._repairs.problem}")
         if self._removals.problem:
@@ -249,9 +254,6 @@ class UnwrapService(Service):
 
     def _check_addresses(self) -> None:
         """Note the listeners whose address is gone, as after `tailscale down`. They work again when it returns."""
-        if self._clock() < self._addresses_due:
-            return
-        self._addresses_due = self._clock() + ADDRESS_POLL_SECONDS
         addresses = {endpoint._replace(port=0) for endpoint in self._listeners.by_key}
         with open_namespace(self._place.listeners) as outer, outer.entered():
             self._lost_addresses = sorted(address.host for address in addresses if _is_missing(address))
@@ -363,10 +365,10 @@ class UnwrapService(Service):
         bound = {listener.getsockname()[:2] for listener in self._listeners.sockets} if shares_namespace else set()
         with namespace.entered():
             targets = [target for target in self._unwrap.targets if self._check_target(namespace.ref, target, bound)]
-        first_port = self._unwrap.listen[0].port
-        examples = [target._replace(port=self._unwrap.target_port(target, first_port)) for target in targets]
-        for warning in target_warnings(namespace, self._unwrap.transport, examples):
-            self._log(f"warning: {warning}")
+        examples = list(map(self._unwrap.first_destination, targets))
+        for warning in self._target_checks.start(namespace, self._unwrap.transport, examples):
+            if warning not in self._target_checks.problems:  # those are logged with the other problems
+                self._log(f"warning: {warning}")
         return tuple(targets) or self._unwrap.targets
 
     def _check_target(self, ref: NamespaceRef, target: Endpoint, bound: set[tuple[str, int]]) -> bool:

@@ -11,7 +11,8 @@ import pytest
 import meshnet
 from meshnet.lab.testbed.process import start
 from meshnet.proxy.original_destination import Endpoint
-from meshnet.service.supervisor.unwrap_warnings import target_warnings
+from meshnet.service.supervisor.unwrap_warnings import TargetChecks, target_warnings
+from tests.netns.rigging.neighbours import VALID_MARK, Neighbour
 from tests.netns.rigging.shell import sh
 from tests.netns.rigging.unwrapping import CLIENT, HOST, SENDER, UnwrapSite, exchange, v2
 from tests.waiting import wait_until
@@ -85,11 +86,67 @@ def test_src_valid_mark_is_reported_for_a_target_on_another_host_only():
         wait_until(lambda: "Tailscale" in proxy.stderr and "net.ipv4.conf.all.src_valid_mark to 0" in proxy.stderr)
         with site.host.entered():
             assert "Tailscale" in str(meshnet.doctor())
+            wait_until(lambda: "src_valid_mark" in str(meshnet.status()))
+            assert meshnet.status().has_faults
         sh(site.host, "sysctl -qw net.ipv4.conf.eth0.accept_local=1")
         assert not target_warnings(site.host, "tcp", [remote])
         application = site.application(SENDER[4], 25, namespace=site.sender)
         site.network.route(site.sender, via=HOST)
         assert str(seen_as(site, CLIENT[4], application, udp=False)) == CLIENT[4]
+
+
+@pytest.mark.parametrize(("at_start", "rp_filter", "is_reset"), [(0, 0, True), (1, 0, False), (0, 1, False)])
+def test_src_valid_mark_is_put_back_or_stays_a_problem(at_start, rp_filter, is_reset):
+    with UnwrapSite() as site:
+        checks, log = TargetChecks(), []
+        sh(site.host, f"{VALID_MARK.format(at_start)} net.ipv4.conf.all.rp_filter={rp_filter}")
+        sh(site.host, "sysctl -qw net.ipv4.conf.eth0.rp_filter=0 net.ipv4.conf.lo.rp_filter=0")
+        checks.start(site.host, "tcp", [Endpoint(SENDER[4], 25)])
+        sh(site.host, VALID_MARK.format(1))
+        checks.repeat(site.host, log.append)
+        assert (bool(log), not checks.problems) == (is_reset, is_reset)
+        sh(site.host, VALID_MARK.format(0))
+        checks.repeat(site.host, log.append)
+        assert not checks.problems
+
+
+@pytest.mark.parametrize(
+    ("target", "udp", "valid_mark", "works"),
+    [
+        ("127.0.0.1", False, 1, True),
+        (HOST[4], False, 0, False),
+        *(
+            pytest.param(*case, marks=pytest.mark.long)
+            for case in [
+                ("127.0.0.1", True, 1, True),
+                ("::1", True, 1, True),
+                (HOST[6], True, 0, False),
+                (SENDER[4], False, 0, True),
+                (SENDER[4], False, 1, False),
+                (SENDER[6], False, 1, True),
+            ]
+        ),
+    ],
+)
+def test_verify_judges_the_real_target_beside_wg_quick(target, udp, valid_mark, works):
+    with UnwrapSite() as site:
+        site.network.route(site.sender, via=HOST)
+        is_remote = target in SENDER.values()
+        application = site.application(target, 25, udp=udp, namespace=site.sender if is_remote else None)
+        sh(site.host, VALID_MARK.format(valid_mark))
+        site.unwrap(f"--listen 127.0.0.1:2525 --to {Endpoint(target, 25)}" + " --udp" * udp)
+        for command in Neighbour("wg-quick", "eth0", tuple(HOST.values())).firewall():
+            sh(site.host, command)
+        with site.host.entered():
+            result = meshnet.verify()
+        assert result.ok == works and not result.has_untested_legs, str(result)
+        client = CLIENT[6 if ":" in target else 4]
+        if works:  # and no probe has reached the application first
+            assert str(seen_as(site, client, application, udp=udp)) == client
+        else:
+            application.settimeout(0.3)
+            with pytest.raises(TimeoutError):
+                seen_as(site, client, application, udp=udp)
 
 
 @pytest.mark.parametrize(("host", "transport"), [("127.0.0.1", "tcp"), ("::1", "udp")])
