@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 
+from meshnet.core.kernel.netlink.client import ROUTE, Netlink
+from meshnet.core.kernel.netlink.rtnetlink import addresses
+from meshnet.core.kernel.netlink.sender_routes import Origin, find_route
 from meshnet.core.model.cidr import LOCALHOST
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
@@ -44,6 +49,9 @@ def _to_proxy(sidecar: Spec, flow: Flow, layout: NetworkLayout, predict: Predict
     if ports is None:
         return None
     if flow.direction == "out":
+        real_flow = _on_real_route(flow)
+        if real_flow and predict(real_flow) == predicted:
+            return Leg(LegKind.APPLICATION_TO_PROXY, real_flow, predicted, ports)
         return Leg(LegKind.APPLICATION_TO_PROXY, flow, predicted, ports, needs_route=True)
     link = layout.links[layout.index_of(flow.interface)]
     if flow.family in link.neighbour:
@@ -54,6 +62,17 @@ def _to_proxy(sidecar: Spec, flow: Flow, layout: NetworkLayout, predict: Predict
             )
     if flow.source == link.peer[flow.family]:
         return Leg(LegKind.CLIENT_TO_PROXY, flow, predicted, ports, needs_route=True)
+    return None
+
+
+def _on_real_route(flow: Flow) -> Flow | None:
+    """Return a local client's TCP flow with the source that the kernel would choose, which a VPN may guard."""
+    origin = Origin(flow.uid or 0, mark=flow.mark)
+    with suppress(OSError), Netlink(ROUTE, "routes") as netlink:
+        route = find_route(netlink, origin, flow.family, flow.destination, socket.IPPROTO_TCP, flow.port)
+        reachable = {address.number for address in addresses(flow.family) if address.is_reachable}
+        if route.kind == "unicast" and route.source in reachable and not flow.transparent:
+            return replace(flow, source=route.source, interface=route.device)
     return None
 
 

@@ -12,6 +12,7 @@ from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.spec.load import load_data
 from tests.examples import interception_path
 from tests.netns.rigging.foreign import firewall
+from tests.netns.rigging.neighbours import Neighbour
 from tests.netns.rigging.shell import sh
 from tests.netns.rigging.specs import host as host_spec
 
@@ -289,3 +290,18 @@ def test_a_spec_that_cannot_be_probed_fails(pod):
     result = meshnet.verify(desired, netns=pod.name)
     assert not result.ok and "nothing was tested" in str(result)
     assert any("mistyped.service does not exist" in notice for notice in result.notices)
+
+
+@pytest.mark.slow
+def test_a_guard_of_the_address_that_local_clients_use_fails(host):
+    host, _ = host
+    sh(host, "ip route add default via 10.0.1.1; ip route add default via fd00:1::1")
+    spec = host_spec("rules: [{from: {users: [1002]}, action: tproxy, port: 7000}]")
+    meshnet.apply(spec, netns=host.ref.text, backend="iptables-nft")
+    assert not failures(spec, host)
+    for command in Neighbour("wg-quick", "lan0", ("10.0.1.2", "fd00:1::2")).firewall():
+        sh(host, command)
+    assert {(family, outcome) for (_, family), outcome in failures(spec, host).items()} == {
+        (4, "lost-reply"),
+        (6, "lost-reply"),
+    }

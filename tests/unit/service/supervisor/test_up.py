@@ -1,6 +1,5 @@
 import pytest
 
-from meshnet.core.model.host_spec import Senders
 from meshnet.host.flag_spec import Flags
 from meshnet.service.reloads import EDIT_SECONDS
 from meshnet.service.supervisor.up import SpecArguments
@@ -10,7 +9,7 @@ from meshnet.service.supervisor.up import SpecArguments
 def test_a_policy_that_stays_away_causes_one_reload(tmp_path, clock, becomes_folder):
     policy = tmp_path / "policy"
     policy.write_text("allow example.org\n")
-    source = SpecArguments([], Flags(Senders(), policy=str(policy)))
+    source = SpecArguments([], Flags({}, policy=str(policy)))
     source.note_policy()
     policy.unlink()
     if becomes_folder:
