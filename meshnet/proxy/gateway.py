@@ -21,9 +21,11 @@ from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.choice import Asker, upstream_servers
 from meshnet.proxy.dns.failures import NotCarried
 from meshnet.proxy.dns.fake_addresses import FAKE_UPSTREAM, FakeAnswers, real_addresses
+from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import CACHE_TTL_SECONDS as CACHE_TTL_SECONDS
 from meshnet.proxy.dns.lookup import MAX_CACHE_ENTRIES as MAX_CACHE_ENTRIES
 from meshnet.proxy.dns.lookup import CachingResolver as CachingResolver
+from meshnet.proxy.dns.search_list import SearchList
 from meshnet.proxy.dns.site import Site
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, NameTable
 from meshnet.proxy.dns.through_upstream import Upstream
@@ -72,6 +74,7 @@ class SandboxRouter(BaseRouter):
         proxy: ProxyAddress | None,
         look_up: Callable[[str], Awaitable[tuple[str, ...]]],
         on_proxy_failure: Callable[[OSError], None],
+        search_list: SearchList | None = None,
     ) -> None:
         plan = EgressPlan({}, {PROXY: proxy} if proxy else {}, SYNTHETIC_CIDRS)
         super().__init__(plan, NameTable(), LimitedLog(lambda _: None))
@@ -79,6 +82,23 @@ class SandboxRouter(BaseRouter):
         self._look_up = look_up
         self._on_proxy_failure = on_proxy_failure
         self._via = PROXY if proxy else ""
+        self._proxy_endpoint = (proxy.host, proxy.port) if proxy else None
+        self._search_list = search_list
+
+    def route(self, group: SenderGroup, client: Endpoint, destination: Endpoint, transport: Transport) -> Route:
+        route = super().route(group, client, destination, transport)
+        is_for_proxy = (route.name, destination.port) == self._proxy_endpoint  # it is recognised by that name
+        return route if is_for_proxy else self._with_full_name(route)
+
+    def reroute(self, route: Route, host: str, port: int) -> Route:
+        return self._with_full_name(super().reroute(route, host, port))
+
+    def _with_full_name(self, route: Route) -> Route:
+        if route.name is None or self._search_list is None or not host_files().search_domains:
+            return route
+        name = self._search_list.name_for_rules(route.name, route.destination.port)
+        decision = self.decide(route.group, name, route.destination, route.transport)
+        return route._replace(name=name, host=self._search_list.full_name(route.name), decision=decision)
 
     def route_from(self, client: Endpoint, destination: Endpoint, transport: Transport) -> Route:
         """Return the route of a new connection. Raises OSError, also for a synthetic address without a name."""
@@ -96,7 +116,11 @@ class SandboxRouter(BaseRouter):
     def _decision(self, result: access.Decision) -> Decision:
         return _as_decision(result.verdict, result.reason, self._via)
 
-    async def find_addresses(self, _route: Route, name: str, _way: WayOut, /) -> tuple[str, ...]:
+    async def find_addresses(self, route: Route, name: str, _way: WayOut, /) -> tuple[str, ...]:
+        if is_name(route.host):
+            name = route.host
+        elif self._search_list:  # an open flow checks whether its server has moved
+            name = self._search_list.full_name(name)
         if addresses := await self._look_up(name):
             return addresses
         raise NotAllowed(access.NO_ALLOW_RULE, access.NO_ALLOW_RULE)  # the proxy must not get an unchecked name
@@ -114,6 +138,9 @@ class SandboxRouter(BaseRouter):
         group = self.get_rules().sender
         connection.server_name = name
         if name == route.name or is_short_form(group, name, route.name):
+            return
+        search_list = self._search_list
+        if search_list and "." not in name and search_list.name_for_rules(name, route.destination.port) == route.name:
             return
         decision = self.decide(group, name, route.destination, "tcp")
         if decision.verdict is Verdict.LOOK_UP:
@@ -142,9 +169,11 @@ class Gateway(Site):
         notify: Callable[[str], None] = lambda _: None,
     ) -> None:
         super().__init__(search=True)  # the sandbox has no search list of its own
-        self.router = SandboxRouter(get_rules, proxy, self._look_up, on_proxy_failure)
-        self.names = self.router.names
         self._upstream = None if proxy is None else Upstream(proxy, resolver)
+        self.search_list = SearchList(self, get_rules, self._upstream)
+        self.direct.may_search = self.search_list.may_search_unseen
+        self.router = SandboxRouter(get_rules, proxy, self._look_up, on_proxy_failure, self.search_list)
+        self.names = self.router.names
         self._notify = notify
         self._topics: set[str] = set()
         self._askers: dict[Transport, Asker] = {}
@@ -206,7 +235,7 @@ class Gateway(Site):
         router = self.router
 
         async def connect_onward(final: Route, addresses: tuple[str, ...]) -> socket.socket:
-            if final.host != final.name:
+            if not is_name(final.host):
                 connection.address = final.host
             return await router.connect(final, addresses)
 
@@ -229,7 +258,7 @@ class Gateway(Site):
         """
         destination = Endpoint(self.names.assign_addresses(host)[0] if is_name(host) else host, port)
         route, addresses = await self.router.resolve(self.router.route_from(destination, destination, "tcp"))
-        return addresses if route.host == route.name else (route.host,)
+        return addresses if is_name(route.host) else (route.host,)
 
     async def _look_up(self, name: str) -> tuple[str, ...]:
         """Return the addresses of a name, through the upstream proxy if that is possible. Raises OSError."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from meshnet.core.model.cidr import Cidr, enclosing_cidr, parse_address, parse_cidr
 from meshnet.proxy.dns.failures import LookupFailed, NoSuchName
@@ -45,13 +45,19 @@ class FakePools:
 
     async def require_outside(self, name: str, addresses: tuple[str, ...]) -> None:
         """Raise FakeAnswers if one of a name's addresses is in such a range."""
+        if await self.includes(addresses):
+            raise FakeAnswers(f"{name} has a fake IP, which CIDR rules can't check")
+
+    async def includes(self, addresses: Sequence[str]) -> bool:
+        """Return whether one of the addresses is in such a range, or in a well-known one."""
+        if any(map(_is_fake, addresses)):
+            return True
         async with self._lock:
             if self._due <= time.monotonic():
                 with contextlib.suppress(LookupFailed, TimeoutError):  # the last result stays
                     self._cidrs = await asyncio.wait_for(self._find(), POOL_TIMEOUT_SECONDS)
                 self._due = time.monotonic() + POOL_SECONDS
-        if self._cidrs and not self._cidrs.isdisjoint(map(_pool_of, addresses)):
-            raise FakeAnswers(f"{name} has a fake IP, which CIDR rules can't check")
+        return bool(self._cidrs) and not self._cidrs.isdisjoint(map(_pool_of, addresses))
 
     async def _find(self) -> set[Cidr]:
         try:

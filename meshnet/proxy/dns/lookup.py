@@ -106,10 +106,14 @@ async def required_addresses(name: str, lookup: Awaitable[NameAddresses]) -> tup
 
 
 class CachingResolver:
-    """Resolves the names that the proxy connects to. With ``search``, the host's search list applies."""
+    """Resolves the names that the proxy connects to.
+
+    With ``search``, the host's search list applies to the names that ``may_search`` accepts.
+    """
 
     def __init__(self, *, search: bool = True) -> None:
         self.search = search
+        self.may_search: Callable[[str], bool] = lambda _: True
         self._cache: Cache[object, NameAddresses] = Cache(MAX_CACHE_ENTRIES * ENTRY_BYTES)
 
     def forget(self) -> None:
@@ -143,13 +147,14 @@ class CachingResolver:
         addresses = files.fixed_addresses(name) if name else _literal(host)
         if addresses or name is None:
             return NameAddresses(addresses, bool(addresses), now + CACHE_TTL_SECONDS)
+        search = self.search and self.may_search(name)
         if files.needs_libc(name) and way == OWN_WAY:  # libc's sockets can't take a sender's way out
-            addresses = await ask_libc(name if self.search else f"{name}.", client)
+            addresses = await ask_libc(name if search else f"{name}.", client)
             return NameAddresses(addresses, bool(addresses), now + (CACHE_TTL_SECONDS if addresses else 0))
         resolver = running_resolver()
         source = source or resolver.source(files.servers, way, files.transport)
         ask = partial(resolver.ask_in_full, source, client)
-        return await _search(ask, name, files.candidates(name) if self.search else [name])
+        return await _search(ask, name, files.candidates(name) if search else [name])
 
 
 async def look_up(host: str) -> tuple[str, ...]:

@@ -19,8 +19,9 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from typing import Any, TypeVar
 
 from meshnet.core.model.decision import decide_query, leaves_to_kernel
 from meshnet.core.model.errors import NotAllowed
@@ -30,15 +31,17 @@ from meshnet.proxy.dns.failures import LookupFailed, NotCarried, UpstreamDown
 from meshnet.proxy.dns.host_files import LOOPBACK, host_files, is_localhost
 from meshnet.proxy.dns.lookup import NameAddresses, read_addresses
 from meshnet.proxy.dns.parents import is_denied_by_name, parents_of, with_parents
-from meshnet.proxy.dns.resolver import MAX_WAITING_PER_CLIENT, TIMEOUT_SECONDS, Result
+from meshnet.proxy.dns.resolver import MAX_WAITING_PER_CLIENT, TIMEOUT_SECONDS, Done, Result
 from meshnet.proxy.dns.responder import FAMILY_OF_TYPE, SHORT_TTL_SECONDS, Responder
-from meshnet.proxy.dns.through_upstream import RETRY_SECONDS, Upstream, is_outside_dns
+from meshnet.proxy.dns.through_upstream import RETRY_SECONDS, ResolverRoute, Upstream, is_outside_dns
 from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire import dns_message as wire
 from meshnet.proxy.wire.dns_message import TTL_SECONDS
 from meshnet.proxy.wire.dns_records import BLOCKED, negative_reply, shared_request, spellings
+
+T = TypeVar("T")
 
 HINT_TYPES = (wire.SVCB, wire.HTTPS)
 """These records hold a site's real addresses, and the key that hides its name from the check of the TLS server name."""
@@ -90,7 +93,24 @@ class Question(Responder):
             self._forward(step, is_untouched=True)
         elif own := self._own_addresses():
             self._reply_with(own, SHORT_TTL_SECONDS)
-        elif treatment is Treatment.REJECT:
+        elif self.site.search_list and self._may_be_short():
+            self._run_task(partial(self.site.search_list.find, name), partial(self._on_search_done, port))
+        else:
+            self._answer_by_rules(port)
+
+    def _may_be_short(self) -> bool:
+        query = self.query
+        is_for_address = query.record_type in FAMILY_OF_TYPE and not query.flags & wire.OPCODE_MASK
+        return is_for_address and bool(query.name and host_files().search_domains)
+
+    def _on_search_done(self, port: int, answer: NameAddresses | None) -> None:
+        if answer is None:
+            self._answer_by_rules(port)
+        else:
+            self._reply_as_found(answer)
+
+    def _answer_by_rules(self, port: int) -> None:
+        if self.decision.treatment is Treatment.REJECT:
             self._reject(port)
         else:
             self._answer_allowed()
@@ -314,7 +334,7 @@ class Question(Responder):
         if addresses := files.hosts.get(name):
             self._reply_as_found(NameAddresses(addresses, True, time.monotonic() + SHORT_TTL_SECONDS))
         elif self.site.direct.search or (files.needs_libc(name) and way is OWN_WAY):
-            self._look_up_in_steps()
+            self._run_task(partial(self.site.direct.find, name, OWN_WAY), self._reply_as_found)
         else:
             source = choice.lookup_source(asker, way, int(time.monotonic()))
             done = partial(self.attempt, self._on_addresses)
@@ -324,19 +344,20 @@ class Question(Responder):
         if way is not OWN_WAY:
             self.site.remember_resolver(self.asker, self.name)
 
-    def _look_up_in_steps(self) -> None:
+    def _run_task(self, look_up: Callable[[str], Coroutine[Any, Any, T]], step: Callable[[T], None]) -> None:
+        """Start a lookup of several queries, which gets the client, and pass its result to ``step``."""
         tasks = self.shared.tasks
         client = self.asker.client
         if len(tasks) >= MAX_WAITING_PER_CLIENT and list(tasks.values()).count(client) >= MAX_WAITING_PER_CLIENT:
             raise self.shared.resolver.refuse(client)
-        task = asyncio.create_task(self.site.direct.find(self.name, OWN_WAY, client))
+        task = asyncio.create_task(look_up(client))
         tasks[task] = client
-        task.add_done_callback(partial(self.attempt, self._on_task_done))
+        task.add_done_callback(partial(self._on_task_done, step))
 
-    def _on_task_done(self, task: asyncio.Task[NameAddresses]) -> None:
+    def _on_task_done(self, step: Callable[[T], None], task: asyncio.Task[T]) -> None:
         del self.shared.tasks[task]
         if not task.cancelled():
-            self._reply_as_found(task.result())
+            self.attempt(lambda done: step(done.result()), task)
 
     def _on_addresses(self, result: Result) -> None:
         self._reply_as_found(read_addresses(result))
@@ -371,7 +392,24 @@ class Question(Responder):
         request = wire.plain_request(query) if is_for_address else shared_request(query, with_options=False)
         done = partial(self.attempt, partial(self._on_upstream_result, upstream, is_for_address))
         way = site.way(asker, name)
+        if is_for_address and self._name_before_search():
+            route = site.through_upstream.route(upstream, servers, way)
+            done = partial(self.attempt, partial(self._check_searched_name, route, done))
         site.through_upstream.ask(upstream, servers, way, asker.client, request, len(query.question), done)
+
+    def _check_searched_name(self, route: ResolverRoute, done: Done, result: Result) -> None:
+        """Pass a result to ``done``, unless it has fake IPs, which would end the client's search."""
+
+        def reply(is_fake: bool) -> None:
+            if is_fake:
+                self._reply_unchecked(0)
+            else:
+                done(result)
+
+        if isinstance(result, LookupFailed) or not (addresses := result.addresses()):
+            done(result)
+        else:
+            self._run_task(lambda _: route.fake_pools.includes(addresses), reply)
 
     def _on_upstream_result(self, upstream: Upstream, is_for_address: bool, result: Result) -> None:
         if isinstance(result, LookupFailed) and self.site.has_replaced(upstream, self.decision):
@@ -402,7 +440,7 @@ class Question(Responder):
         """Return the name that this host's search list seems to have extended to this one, if any."""
         group = self.asker.group
         name = self.name
-        shorter = host_files().name_tried_later(name) if group.is_local and not group.is_sandbox else None
+        shorter = None if group.is_sandbox else host_files().name_tried_later(name)
         if shorter is None or self.site.names.read_note(f"searched {name}"):
             return None
         # A rule that is narrower than the search domain shows that the name is meant.

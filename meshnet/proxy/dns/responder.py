@@ -14,7 +14,6 @@ from meshnet.core.model.name_policy import LOCAL_ZONES, NameDecision, Treatment
 from meshnet.proxy.dns.cache import Cache
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.failures import LookupFailed, TooManyLookups
-from meshnet.proxy.dns.lookup import NameAddresses
 from meshnet.proxy.dns.resolver import RECORD_BYTES, Result, running_resolver
 from meshnet.proxy.dns.site import ReportRefusal, Site
 from meshnet.proxy.original_destination import Endpoint
@@ -50,7 +49,7 @@ class SharedState:
         self.search_noise = site.events.search_noise
         self.resolver = running_resolver()
         self.earlier: Cache[tuple[Asker, bytes], Earlier] = Cache(MEMORY_BYTES)
-        self.tasks: dict[asyncio.Task[NameAddresses], str] = {}
+        self.tasks: dict[asyncio.Task[Any], str] = {}
         self.replies_by_code = [0] * (RCODE_MASK + 1)  # a refused name is an event instead
 
 

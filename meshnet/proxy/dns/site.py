@@ -19,6 +19,7 @@ from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 if TYPE_CHECKING:
     from meshnet.proxy.dns.real_answers import RealAnswers
+    from meshnet.proxy.dns.search_list import SearchList
 
 ReportRefusal = Callable[[int], None]
 """Takes the client's port."""
@@ -33,6 +34,7 @@ class Site(abc.ABC):
     names: NameTable
     configured_resolver: Endpoint | None = None
     real_answers: RealAnswers | None = None
+    search_list: SearchList | None = None
     upstream_names: frozenset[str] = frozenset()
 
     def __init__(self, *, search: bool) -> None:

@@ -23,7 +23,7 @@ from meshnet.core.model.name_policy import LOCAL_ZONES, SenderGroup
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.choice import Servers
-from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NotCarried, TooManyLookups, UpstreamDown
+from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, TooManyLookups, UpstreamDown
 from meshnet.proxy.dns.fake_addresses import FakePools, real_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
@@ -116,7 +116,7 @@ def _flag(upstream: Upstream, server: Endpoint) -> str:
 class UpstreamLookups:
     def __init__(self) -> None:
         self.answered = AnsweredServers()
-        self._routes: Cache[object, _Route] = Cache(MAX_ROUTES * ENTRY_BYTES)
+        self._routes: Cache[object, ResolverRoute] = Cache(MAX_ROUTES * ENTRY_BYTES)
 
     def forget(self) -> None:
         self._routes.clear()
@@ -125,13 +125,13 @@ class UpstreamLookups:
         self, upstream: Upstream, servers: Servers, way: WayOut, client: str, message: bytes, size: int, done: Done
     ) -> None:
         """Like ``Resolver.ask``. The result may also be NotCarried or UpstreamDown."""
-        self._route(upstream, servers, way).ask(client, message, done, size)
+        self.route(upstream, servers, way).ask(client, message, done, size)
 
     async def resolve(
         self, upstream: Upstream, servers: Servers, way: WayOut, client: str, name: str
     ) -> tuple[str, ...]:
         """Return a name's real addresses. Raises LookupFailed, which may be FakeAnswers."""
-        route = self._route(upstream, servers, way)
+        route = self.route(upstream, servers, way)
         route.retry_if_due()
         if listed := host_files().hosts.get(name):
             return listed
@@ -140,15 +140,15 @@ class UpstreamLookups:
             await route.fake_pools.require_outside(name, addresses)
         return addresses
 
-    def _route(self, upstream: Upstream, servers: Servers, way: WayOut) -> _Route:
+    def route(self, upstream: Upstream, servers: Servers, way: WayOut) -> ResolverRoute:
         key = upstream, servers, way
         if (route := self._routes.get(key)) is None:
             source = running_resolver().source(servers, way, "tcp", upstream)
-            self._routes.put(key, route := _Route(source, upstream, self.answered))
+            self._routes.put(key, route := ResolverRoute(source, upstream, self.answered))
         return route
 
 
-class _Route:
+class ResolverRoute:
     """The servers behind one upstream. Once they have answered, a failure is only that of a lookup."""
 
     def __init__(self, source: ServerGroup, upstream: Upstream, answered: AnsweredServers) -> None:
@@ -189,6 +189,18 @@ class _Route:
 
     async def look_up(self, client: str, name: str) -> tuple[str, ...]:
         return await required_addresses(name, ask_both_families(partial(self.ask, client), name))
+
+    async def has_address(self, client: str, name: str, *, may_be_fake: bool) -> bool | None:
+        """Return whether a name has an address, or None if this route can't tell. Raises LookupFailed."""
+        try:
+            addresses = await self.look_up(client, name)
+        except NoSuchName:
+            return False
+        except NotCarried:
+            return None
+        if not may_be_fake and await self.fake_pools.includes(addresses):
+            return None
+        return True
 
     def _on_result(self, ticket: object, result: Result) -> None:
         if not isinstance(result, LookupFailed):

@@ -128,7 +128,7 @@ def hide_resolvers() -> None:
     tmpfs_dirs = {os.path.realpath(directory) for directory in RESOLVER_DIRS if os.path.isdir(directory)}
     for directory in sorted(tmpfs_dirs):
         _mount("tmpfs", directory, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=64k")
-    # No search domains are needed, because the host's resolver adds them when the proxy looks up a name.
+    # No search domains are needed, because the proxy adds them (proxy/dns/search_list.py).
     replace_file("/etc/resolv.conf", "nameserver 127.0.0.1\n", tmpfs_dirs)
     hostname = os.uname().nodename
     replace_file("/etc/hosts", f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n127.0.1.1 {hostname}\n", tmpfs_dirs)

@@ -292,3 +292,16 @@ async def test_errors_echo_edns(proxy):
                 site.answerer.answer(asker, 1, query.to_wire(), replies.append)
                 reply = dns.message.from_wire(replies[0])
                 assert (reply.rcode(), reply.edns, reply.ednsflags) == (rcode, 0, query.ednsflags)
+
+
+@pytest.mark.parametrize(
+    ("address", "answer"), [("198.18.0.9", "NXDOMAIN"), ("28.0.0.9", "NXDOMAIN"), ("192.0.2.9", "synthetic")]
+)
+@in_loop
+async def test_a_fake_ip_doesnt_end_the_search_of_a_client(proxy, monkeypatch, address, answer):
+    async with proxy("up with upstream", ("proxy",)) as site:
+        use_host_files(monkeypatch, resolv_conf="search shop.test\noptions ndots:5")
+        site.asked.records = [rrset(f"unused-{number}.example.com. 9 A 28.0.0.{number}") for number in (1, 2)]
+        site.asked.records += [rrset(f"{name}.shop.test. 9 A {address}") for name in ("a.test", "git")]
+        assert summary(await site.ask("a.test.shop.test")) == answer
+        assert summary(await site.ask("git.shop.test")) == "synthetic"

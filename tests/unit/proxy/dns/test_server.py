@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import random
 import socket
+from types import SimpleNamespace
 
 import dns.edns
 import dns.flags
@@ -25,7 +26,7 @@ from meshnet.proxy.dns.server import DnsServer
 from meshnet.proxy.gateway import Gateway
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.policy.access import build_access_rules, parse_rules
-from tests.unit.proxy.dns.name_server import NameServer, in_loop, summary, until, use_host_files
+from tests.unit.proxy.dns.name_server import NameServer, in_loop, rrset, summary, until, use_host_files
 
 
 class Sandbox:
@@ -284,3 +285,48 @@ async def test_idle_connections_are_closed(sandbox, monkeypatch):
         for reader, writer in [await asyncio.open_connection(*box.tcp) for _ in range(5)]:
             assert await reader.read() == b""
             writer.close()
+
+
+async def route_to(box, name, port=80):
+    address = (await box.ask(name)).answer[-1][0].address
+    return box.gateway.router.route_from(Endpoint("198.18.0.1", 4000), Endpoint(address, port), "tcp")
+
+
+@pytest.mark.parametrize("status", [None, 200, 403], ids=["direct", "proxy", "proxy without DNS"])
+@pytest.mark.parametrize(
+    ("allow", "deny", "is_allowed", "may_ask"),
+    [
+        ("*.second.test", "", True, {"second"}),
+        ("wiki:80", "", True, {"first", "second"}),
+        ("wiki:22 *.second.test", "private", True, {"first", "second"}),
+        ("", "*.first.test", True, {"second"}),
+        ("", "*.second.test", False, {"first"}),
+        ("wiki", "*.second.test:80", False, {"first", "second"}),
+        ("*.second.test", "wiki", False, set()),
+        ("four.test", "", False, set()),
+    ],
+)
+@in_loop
+async def test_rules_match_the_short_and_the_full_name(sandbox, monkeypatch, status, allow, deny, is_allowed, may_ask):
+    async with sandbox(status, allow=allow, deny=deny) as box:
+        use_host_files(monkeypatch, box.near.endpoint, resolv_conf="search first.test second.test")
+        route = await route_to(box, "wiki")
+        assert bool(route.refusal) != is_allowed
+        if is_allowed:
+            final, addresses = await box.gateway.router.resolve(route)
+            assert (*addresses, final.host)[0] in ("wiki.second.test", "192.0.2.5")
+            box.gateway.router.check_server_name(route, SimpleNamespace(), "wiki")
+        asked = {name.split(".")[1] for name in box.near.names + box.far.names if name.startswith("wiki.")}
+        assert asked == may_ask
+        assert status != 200 or not box.near.names
+
+
+@in_loop
+async def test_fake_ips_dont_end_the_search_of_a_sandbox(sandbox, monkeypatch):
+    async with sandbox(200) as box:
+        use_host_files(monkeypatch, box.near.endpoint, resolv_conf="search first.test second.test\noptions ndots:5")
+        box.far.records = [rrset(f"{name}.first.test. 9 A 198.18.0.2") for name in ("wiki", "four.test")]
+        box.far.records += [rrset(f"{name}.test. 9 A 198.18.0.3") for name in ("wiki.second", "four")]
+        assert (await route_to(box, "four.test")).host == "four.test"
+        assert not box.near.names
+        assert (await route_to(box, "wiki")).host == "wiki.second.test"
