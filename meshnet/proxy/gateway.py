@@ -122,6 +122,8 @@ class SandboxRouter(BaseRouter):
         elif self._search_list:  # an open flow checks whether its server has moved
             name = self._search_list.full_name(name)
         if addresses := await self._look_up(name):
+            if route.via:  # many upstreams lack IPv6, whatever this host has, and not all of them say so
+                return tuple(sorted(addresses, key=lambda address: ":" in address))
             return addresses
         raise NotAllowed(access.NO_ALLOW_RULE, access.NO_ALLOW_RULE)  # the proxy must not get an unchecked name
 

@@ -23,7 +23,7 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.upstream.connect import connect, sockets_needed
-from meshnet.proxy.upstream_failures import SiteUnreachable
+from meshnet.proxy.upstream_failures import ClosedAfterGreeting, SiteUnreachable
 from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire.socks import is_name
 
@@ -66,7 +66,7 @@ class BaseRouter(RoutingState, abc.ABC):
         if decision.direct_through:
             decision = self._by_route(decision, sender, destination, transport)
         way = self.onward_way(group, sender, name, decision)
-        return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way))  # for speed
+        return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way, ""))  # for speed
 
     def reroute(self, route: Route, host: str, port: int) -> Route:
         """Return the route from the same client to a name or an address that it has asked for. Raises OSError."""
@@ -105,7 +105,7 @@ class BaseRouter(RoutingState, abc.ABC):
             raise NotAllowed(decision.refusal, decision.rejected_by)
         if decision.via:  # given the name, the upstream might find an address that wasn't checked
             way = self.onward_way(route.group, route.way.sender, route.name, decision)
-            final = route._replace(host=host, decision=decision, way=way)
+            final = route._replace(host=host, decision=decision, way=way, spare_host=_spare_host(host, allowed))
             return final.through(route.via) if final.upstreams == route.upstreams else final, ()
         return route, tuple(host for host, decision in allowed.items() if not decision.via)
 
@@ -125,7 +125,7 @@ class BaseRouter(RoutingState, abc.ABC):
             if state := self.upstreams.get(final.via):
                 state.expect_answer(final.way)
             try:
-                result = await use(final, addresses)
+                result = await _use_either_host(use, final, addresses)
             except OSError as error:
                 self.note_attempt(final.via, error)
                 raise
@@ -204,6 +204,23 @@ class BaseRouter(RoutingState, abc.ABC):
         """Return whether the client could reach a name through the route's upstream, whatever its address."""
         decision = self.decide(route.group, name, route.destination, "tcp")
         return decision.verdict is Verdict.RELAY and route.via in upstreams_of(decision)
+
+
+def _spare_host(host: str, allowed: dict[str, Decision]) -> str:
+    """Return another address with the same decision, if any. The other family is best, as an upstream may lack one."""
+    others = [other for other, decision in allowed.items() if other != host and decision == allowed[host]]
+    return min(others, key=lambda other: (":" in other) == (":" in host), default="")
+
+
+async def _use_either_host(
+    use: Callable[[Route, tuple[str, ...]], Awaitable[T]], route: Route, addresses: tuple[str, ...]
+) -> T:
+    try:
+        return await use(route, addresses)
+    except OSError as error:
+        if not route.spare_host or not isinstance(error.__cause__, SiteUnreachable | ClosedAfterGreeting):
+            raise
+    return await use(route._replace(host=route.spare_host), addresses)
 
 
 def note_server_address(connection: Connection, upstream: socket.socket) -> None:

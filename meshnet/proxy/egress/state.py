@@ -36,6 +36,7 @@ class Route(NamedTuple):
     """A connection or UDP flow, and the decision about where it goes.
 
     ``name`` is set for a synthetic address. ``host`` is what to connect to, or to ask the upstream for.
+    ``spare_host`` is another checked address of the name, in case the upstream can't reach ``host``.
     """
 
     group: SenderGroup
@@ -46,6 +47,7 @@ class Route(NamedTuple):
     host: str
     decision: Decision
     way: WayOut = OWN_WAY
+    spare_host: str = ""
 
     @property
     def rule(self) -> NameRule | None:

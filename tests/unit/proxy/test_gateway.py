@@ -16,7 +16,7 @@ from meshnet.proxy.policy.access import build_access_rules, parse_rules
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.connector import NotAllowed
 from meshnet.proxy.wire.dns_message import AAAA, A, answered_addresses, build_query
-from tests.unit.proxy.dns.name_server import use_host_files
+from tests.unit.proxy.dns.name_server import in_loop, use_host_files
 from tests.unit.proxy.servers import reply_with, serving
 
 HOSTS = {"shop.test": ("192.0.2.1", "10.0.0.1"), "local.test": ("127.0.0.1",), "inside.test": ("10.0.0.2",)}
@@ -130,3 +130,22 @@ def test_upstream_proxy_gets_the_address_that_was_checked(monkeypatch, rules, ta
 
     asyncio.run(run())
     assert requests[0].startswith(b"CONNECT " + target + b":443 ")
+
+
+@pytest.mark.parametrize("expected", [["192.0.2.1:443"], ["192.0.2.1:443", "[2001:db8::1]:443"]], ids=["ipv4", "ipv6"])
+@in_loop
+async def test_a_proxy_with_one_family_reaches_a_site_with_both(monkeypatch: pytest.MonkeyPatch, expected) -> None:
+    monkeypatch.setitem(HOSTS, "both.test", ("fd00::1", "2001:db8::1", "192.0.2.1", "192.0.2.2"))
+    requested = []
+
+    async def answer(reader, writer):
+        requested.append((await reader.readuntil(b"\r\n\r\n")).split()[1].decode())
+        writer.write(b"HTTP/1.1 %d X\r\n\r\n" % (200 if requested[-1] == expected[-1] else 503))
+
+    async with serving(answer) as port:
+        gateway = Harness(monkeypatch, deny="private", proxy=ProxyAddress("http", "127.0.0.1", port)).gateway
+        destination = Endpoint(gateway.names.assign_addresses("both.test")[1], 443)
+        connection = Connection("outbound", Endpoint("198.18.0.1", 4000), destination, client_socket=None)
+        (await gateway.connect(connection)).close()
+    assert requested == expected
+    assert connection.address in expected[-1]
