@@ -159,10 +159,12 @@ class StreamChannel(Channel):
 
     def __init__(self, server: Endpoint, way: WayOut, tunnel: Tunnel | None, now: float) -> None:
         super().__init__(server, now, STREAM_QUERIES)
+        self.query_count = 0
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
         self._task = asyncio.create_task(self._run(way, tunnel))
 
     def send(self, query_id: bytes, message: bytes) -> None:
+        self.query_count += 1
         if len(self.pending) == 1:
             self.active_at = time.monotonic()
         self._unsent.put_nowait(framed(query_id + message[ID_BYTES:]))
@@ -202,6 +204,11 @@ class StreamChannel(Channel):
         with contextlib.suppress(OSError):  # the reader reports it, after the replies that have arrived
             while True:
                 await asyncio.get_running_loop().sock_sendall(sock, await self._unsent.get())
+
+
+def is_hang_up(error: BaseException | None) -> bool:
+    """Return whether an error means that the server has ended an open connection."""
+    return isinstance(error, EOFError | ConnectionResetError | BrokenPipeError)
 
 
 async def connect_stream(server: Endpoint, way: WayOut) -> socket.socket:

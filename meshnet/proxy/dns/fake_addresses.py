@@ -17,6 +17,7 @@ CONTROL_NAME = "example.com"
 UNUSED_NAMES = (f"unused-1.{CONTROL_NAME}", f"unused-2.{CONTROL_NAME}")
 POOL_PREFIXES = {4: 8, 6: 16}
 POOL_SECONDS = 60.0
+POOL_RETRY_SECONDS = 5.0
 POOL_TIMEOUT_SECONDS = 2.0
 
 Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
@@ -54,10 +55,19 @@ class FakePools:
             return True
         async with self._lock:
             if self._due <= time.monotonic():
-                with contextlib.suppress(LookupFailed, TimeoutError):  # the last result stays
-                    self._cidrs = await asyncio.wait_for(self._find(), POOL_TIMEOUT_SECONDS)
-                self._due = time.monotonic() + POOL_SECONDS
+                await self._refresh()
         return bool(self._cidrs) and not self._cidrs.isdisjoint(map(_pool_of, addresses))
+
+    async def _refresh(self) -> None:
+        """Find the ranges again. After a failure, the last result stays."""
+        pause = POOL_SECONDS
+        try:
+            self._cidrs = await asyncio.wait_for(self._find(), POOL_TIMEOUT_SECONDS)
+        except LookupFailed:
+            pause = POOL_RETRY_SECONDS
+        except TimeoutError:  # an early retry would make connections wait again
+            pass
+        self._due = time.monotonic() + pause
 
     async def _find(self) -> set[Cidr]:
         try:

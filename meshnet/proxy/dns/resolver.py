@@ -16,7 +16,7 @@ from meshnet.core.model.errors import NotAllowed
 from meshnet.core.model.ports import Transport
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.dns.cache import Cache
-from meshnet.proxy.dns.channels import STALL_SECONDS, Channel, DatagramChannel, StreamChannel, Tunnel
+from meshnet.proxy.dns.channels import STALL_SECONDS, Channel, DatagramChannel, StreamChannel, Tunnel, is_hang_up
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, TooManyLookups
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.poller import open_poller
@@ -143,8 +143,8 @@ class Resolver:
 
         self.ask(source, message, question_size, client, on_result)
 
-    def channel(self, source: ServerGroup, server: Endpoint, client: str, now: float) -> Channel:
-        """Return the channel for a query. Raises OSError or NotAllowed."""
+    def channel(self, source: ServerGroup, server: Endpoint, client: str, now: float, *, alone: bool = False) -> Channel:
+        """Return the channel for a query, with ``alone`` a connection of its own. Raises OSError or NotAllowed."""
         routes = source.way.routing.version() if source.way.routing else 0  # an open socket keeps its old route
         if source.transport == "udp":
             channels = self._channels.setdefault((source, server, "", routes), [])
@@ -153,6 +153,10 @@ class Resolver:
             return channels[-1]
         # Each client has its own connections, so that its slow names delay no other.
         channels = self._channels.setdefault((source, server, client, routes), [])
+        if alone:
+            channels.append(StreamChannel(server, source.way, source.tunnel, now))
+            channels[-1].capacity = 1
+            return channels[-1]
         streams = [channel for channel in channels if isinstance(channel, StreamChannel) and not channel.is_spent(now)]
         if flowing := next((stream for stream in streams if not stream.is_stalled(now)), None):
             return flowing
@@ -238,6 +242,8 @@ class _Exchange:
         was_closed = isinstance(channel, StreamChannel) and channel.has_answered and not isinstance(error, ValueError)
         if was_closed:  # a server may end a connection at any time (RFC 7766 section 6.2.4)
             self._send(channel.server, time.monotonic())
+        elif isinstance(channel, StreamChannel) and channel.query_count > 1 and is_hang_up(error):
+            self._send(channel.server, time.monotonic(), alone=True)  # sing-box hangs up if any one query fails
         else:
             self._go_on(_failure(channel.server, error))
 
@@ -260,9 +266,9 @@ class _Exchange:
             for channel, query_id in list(self.attempts.items()):
                 channel.send(query_id, self.message)
 
-    def _send(self, server: Endpoint, now: float) -> None:
+    def _send(self, server: Endpoint, now: float, *, alone: bool = False) -> None:
         try:
-            channel = self.resolver.channel(self.source, server, self.waiters[0][0], now)
+            channel = self.resolver.channel(self.source, server, self.waiters[0][0], now, alone=alone)
         except (OSError, NotAllowed) as error:
             self._go_on(_failure(server, error))
             return

@@ -22,9 +22,10 @@ from meshnet.core.model.errors import NotAllowed, TunnelRefused
 from meshnet.core.model.name_policy import LOCAL_ZONES, SenderGroup
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
+from meshnet.proxy.dns.channels import is_hang_up
 from meshnet.proxy.dns.choice import Servers
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, TooManyLookups, UpstreamDown
-from meshnet.proxy.dns.fake_addresses import FakePools, real_addresses
+from meshnet.proxy.dns.fake_addresses import CONTROL_NAME, FakePools, real_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
 from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS, Done, Result, ServerGroup, running_resolver
@@ -41,6 +42,9 @@ SILENCE_SECONDS = 3.5
 
 PROBE = wire.HEADER.pack(0, 0, 1, 0, 0, 0) + b"\0" + wire.QUESTION_FIELDS.pack(wire.NS, wire.CLASS_IN)
 """Asks for the root's servers without recursion, which a resolver answers or refuses at once."""
+
+CONTROL = wire.build_query(CONTROL_NAME, wire.A, 0)
+"""A query that even a resolver with nothing but fake IPs answers."""
 
 # How long a route that has failed isn't tried. Trying a silent one makes a connection wait.
 RETRY_SECONDS = 5.0
@@ -203,6 +207,13 @@ class ResolverRoute:
         return True
 
     def _on_result(self, ticket: object, result: Result) -> None:
+        if isinstance(result, LookupFailed) and is_hang_up(result.__cause__) and not self._is_reached:
+            # The server may dislike only this query, which must not leave all names unchecked.
+            running_resolver().ask_in_full(self._source, "meshnet", CONTROL, lambda _: self._finish(ticket, result))
+        else:
+            self._finish(ticket, result)
+
+    def _finish(self, ticket: object, result: Result) -> None:
         if not isinstance(result, LookupFailed):
             self._problem = ""
             if result.rcode != wire.REFUSED:

@@ -330,3 +330,19 @@ async def test_fake_ips_dont_end_the_search_of_a_sandbox(sandbox, monkeypatch):
         assert (await route_to(box, "four.test")).host == "four.test"
         assert not box.near.names
         assert (await route_to(box, "wiki")).host == "wiki.second.test"
+
+
+@pytest.mark.parametrize("kinds", [["AAAA"], ["AAAA", "A"]])
+@in_loop
+async def test_a_query_on_which_the_resolver_hangs_up_fails_alone(sandbox, kinds):
+    def hang_up_on_aaaa(reply):
+        if reply.question[0].rdtype.name == "AAAA":
+            raise EOFError
+        return [reply]
+
+    async with sandbox(200) as box:
+        box.far.alter = hang_up_on_aaaa
+        for name in ("no.test", "none.test"):
+            replies = await asyncio.gather(*(box.ask(name, kind) for kind in kinds))
+            assert list(map(summary, replies)) == ["SERVFAIL", "NXDOMAIN"][: len(kinds)]
+        assert not box.notices
