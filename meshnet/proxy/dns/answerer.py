@@ -49,7 +49,7 @@ class Answerer(SharedState):
         else:
             report(port)
         if self.search_noise and (report or reply[ANSWER_COUNT]):
-            self.search_noise.note_query(asker.client, message, now)
+            self.search_noise.note_query(asker.client, message, now, is_refused=report is not None)
         return message[:2] + reply[2:]
 
     def answer(self, asker: Asker, port: int, message: bytes, send: Send) -> bool:

@@ -88,7 +88,7 @@ class Question(Responder):
         elif treatment is Treatment.FORWARD or self._stays_local(reverse):
             is_plain = self.query.record_type in FAMILY_OF_TYPE or self.query.has_records
             step = self._pass_on if is_plain else partial(self._pass_on_screened, self._for_untouched_name)
-            if treatment is not Treatment.FORWARD and reverse is None:
+            if treatment is not Treatment.FORWARD:
                 step = partial(self._report_local_name, step)
             self._forward(step, is_untouched=True)
         elif own := self._own_addresses():
@@ -187,7 +187,7 @@ class Question(Responder):
             self._reply_with_synthetic(TTL_SECONDS)
             return
         report(port)
-        self._note_query()
+        self._note_query(is_refused=True)
         exists = query.is_for_root or parents_of(self.asker.group).allowed_below(self.name)
         rcode = wire.NO_ERROR if exists else wire.NO_SUCH_NAME
         an_alias_may_allow_it = query.record_type in KEY_TYPES or (query.edns_flags and self.asker.group.admits)

@@ -74,9 +74,9 @@ class Responder:
             self._note_query()
         self._send(reply)
 
-    def _note_query(self) -> None:
+    def _note_query(self, *, is_refused: bool = False) -> None:
         if search_noise := self.shared.search_noise:
-            search_noise.note_query(self.asker.client, self.message, time.monotonic())
+            search_noise.note_query(self.asker.client, self.message, time.monotonic(), is_refused=is_refused)
 
     def attempt(self, step: Callable[[Any], None], argument: object, retries: int = FULL_DISK_RETRIES) -> None:
         try:

@@ -2,7 +2,9 @@
 
 A client that wants example.org may also ask for example.org.corp.example, before or after it. Its search list is
 unknown here. So such a refusal waits briefly, and is dropped if the client has asked for the shorter name too.
-A single label such as "wiki" doesn't count, because then one of the longer names is the real one.
+
+For a single label such as "wiki", one of the longer names is the real one. Their refusals are dropped only if the
+client then gets an answer further along this host's search list. Any two domains can have a "www".
 """
 
 from __future__ import annotations
@@ -36,18 +38,25 @@ class SearchNoise:
     def __init__(self, send: Callable[[ConnectionRecord, int], object]) -> None:
         self._send = send
         self._asked_at: dict[tuple[str, bytes], float] = {}
+        self._answered_at: dict[tuple[str, bytes], float] = {}
         self._waiting: dict[Lookup, tuple[ConnectionRecord, float]] = {}
         self._counts: Counter[Lookup] = Counter()
         self._dropped: set[Lookup] = set()
 
-    def note_query(self, client: str, message: bytes, now: float) -> None:
+    def note_query(self, client: str, message: bytes, now: float, *, is_refused: bool = False) -> None:
         """Note a query that was refused or has an answer. If a name doesn't exist, the client needs a longer one."""
         if len(self._asked_at) >= MAX_NAMES:
             self._asked_at.clear()
-        self._asked_at[client, message[NAME_OFFSET : message.find(0, NAME_OFFSET) + 1].lower()] = now
+            self._answered_at.clear()
+        key = client, message[NAME_OFFSET : message.find(0, NAME_OFFSET) + 1].lower()
+        self._asked_at[key] = now
+        if not is_refused:
+            self._answered_at[key] = now
 
     def add(self, record: ConnectionRecord, count: int = 1) -> None:
-        if record.kind != "lookup" or len(self._waiting) >= MAX_WAITING or not _shorter_names(record.host or ""):
+        name = record.host or ""
+        may_wait = record.kind == "lookup" and len(self._waiting) < MAX_WAITING
+        if not may_wait or not (_shorter_names(name) or _later_names(name)):
             self._send(record, count)
             return
         lookup = _lookup_of(record)
@@ -74,7 +83,8 @@ class SearchNoise:
         record, earliest = self._waiting.pop(lookup)
         count = self._counts.pop(lookup)
         client, name = lookup
-        times = (self._asked_at.get((client, wire.ptr_record(shorter))) for shorter in _shorter_names(name))
+        times = [self._asked_at.get((client, wire.ptr_record(shorter))) for shorter in _shorter_names(name)]
+        times += [self._answered_at.get((client, wire.ptr_record(later))) for later in _later_names(name)]
         if any(asked_at is not None and asked_at >= earliest for asked_at in times):
             if len(self._dropped) >= MAX_NAMES:
                 self._dropped.clear()
@@ -86,6 +96,19 @@ class SearchNoise:
 
 def _lookup_of(record: ConnectionRecord) -> Lookup:
     return record.client.rpartition(":")[0].strip("[]"), record.host or ""
+
+
+def _later_names(name: str) -> list[str]:
+    """Return the names that this host's search list tries after this one."""
+    files = host_files()
+    if not files.search_domains or normalise_host_name(name) != name:
+        return []
+    later = []
+    for short_name in {name, *(name.removesuffix(f".{domain}") for domain in files.search_domains)}:
+        candidates = files.candidates(short_name)
+        if short_name != name or "." not in name:  # otherwise every refusal would have to wait
+            later += candidates[candidates.index(name) + 1 :]
+    return later
 
 
 def _shorter_names(name: str) -> list[str]:

@@ -32,7 +32,7 @@ def _allow_warnings(allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Col
                     f"{rule.label} has no effect: the sandbox has its own localhost; "
                     f"use --host-port {port} to reach the host's"
                 )
-        elif _is_dns(rule):
+        elif _is_dns(rule) and isinstance(rule.host, Cidr):  # for a name, port 53 allows its lookups
             yield _dns_warning(rule)
         elif _is_within(rule, SYNTHETIC_CIDRS):
             yield f"{rule.label} has no effect on connections by address: the sandbox reserves it; connect by name"

@@ -33,3 +33,24 @@ async def test_only_names_from_a_search_are_left_out(monkeypatch, refused, asked
     noise.flush()
     noise.add_repeats(record, 2)
     assert counts == ([1, 2] if is_reported else [])
+
+
+@pytest.mark.parametrize(
+    ("refused", "asked", "is_refused", "is_reported"),
+    [
+        ("git.eng.corp.example", "git.corp.example", False, False),
+        ("db.lan", "db", False, False),
+        ("git.eng.corp.example", "git.corp.example", True, True),
+        ("git.lan", "git.corp.example", False, True),
+        ("git.other.example", "git.corp.example", False, True),
+    ],
+)
+@in_loop
+async def test_a_search_that_succeeds_later_leaves_no_refusal(monkeypatch, refused, asked, is_refused, is_reported):
+    use_host_files(monkeypatch, resolv_conf="search eng.corp.example corp.example lan")
+    counts = []
+    noise = SearchNoise(lambda _, count: counts.append(count))
+    noise.add(replace(REFUSED, kind="lookup", host=refused, client=f"[{CLIENT}]:4000"))
+    noise.note_query(CLIENT, wire.build_query(asked, wire.A), time.monotonic(), is_refused=is_refused)
+    noise.flush()
+    assert bool(counts) == is_reported
