@@ -25,7 +25,7 @@ from meshnet.core.spec.shapes import ScalarList
 from meshnet.host.user_files import read_text
 from meshnet.proxy.policy.access import Rule, RuleIndex, parse_rules
 from meshnet.proxy.policy.file import parse_policy
-from meshnet.proxy.policy.no_proxy import is_exact_name, parse_direct
+from meshnet.proxy.policy.no_proxy import full_names, is_exact_name, parse_direct
 from meshnet.proxy.policy.overlap import common_rules
 from meshnet.proxy.policy.rule_warnings import OVERRIDDEN, overriding_rule
 
@@ -250,7 +250,7 @@ def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:
     """Return the allowed part of ``--direct``. The second list must not open what ``CLOSED_TOO`` closes."""
     if flags.direct and flags.proxy is None:
         raise UsageError("--direct needs --proxy", hint="leave it out, because all connections are direct without one")
-    entries = [rule for text in flags.direct for rule in parse_direct(text)]
+    entries = [rule for text in flags.direct for rule in parse_direct(text) + full_names(text)]
     named = [rule for rule in entries if not rule.is_from_keyword]
     private = [rule for rule in entries if rule.is_from_keyword]
     if not flags.is_confined:

@@ -11,6 +11,8 @@ import ipaddress
 import re
 from dataclasses import replace
 
+from meshnet.core.model.hostname import normalise_host_name
+from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.policy.access import Rule, parse_rules
 from meshnet.proxy.policy.rule_warnings import is_localhost
 
@@ -27,6 +29,22 @@ def parse_direct(text: str) -> list[Rule]:
     rules = [rule for rule in listed if not is_localhost(rule)]
     if len(rules) < len(listed):
         rules += [replace(rule, host=f"*.{rule.host}") for rule in rules if is_exact_name(rule)]
+    return rules
+
+
+def full_names(text: str) -> list[Rule]:
+    """Return the short entries, such as ``git``, in each of this host's search domains. Clients ask for those."""
+    rules = []
+    for entry in text.replace(",", " ").split():
+        host = entry.partition(":")[0]
+        name = normalise_host_name(host)
+        if name is None or host.endswith("."):
+            continue
+        candidates = host_files().candidates(name)
+        is_short = "." not in name or candidates[0] != name
+        if is_short:
+            for rule in filter(is_exact_name, parse_direct(entry)):
+                rules += [replace(rule, host=longer) for longer in candidates if longer != name]
     return rules
 
 

@@ -13,6 +13,7 @@ from meshnet.core.model.name_policy import Address
 from meshnet.host.flag_spec import Flags, build_spec, flag_warnings, parse_proxy_flag, read_patterns
 from meshnet.proxy.events.advice import Target
 from meshnet.proxy.policy.access import RuleIndex, parse_rules
+from tests.unit.proxy.dns.name_server import use_host_files
 
 ENTRIES = ["*", "*:80", "*.test", "*.a.test:80-443", "www.a.test", "b.test:443", "10.1.0.0/16", "192.0.2.0/24:80"]
 HOSTS = ["www.a.test", "a.test", "b.test", "example.org", "10.1.2.3", "10.2.0.1", "192.0.2.1"]
@@ -89,3 +90,18 @@ def test_a_policy_may_have_more_ports_than_a_spec_has_rules():
     allow = [f"{host}:{port}" for host in ("a.test", "192.0.2.1") for port in range(81, 2481, 2)]
     verdicts = zip(TARGETS, ways(replace(FLAGS, allow=allow)), strict=True)
     assert {str(target) for target, way in verdicts if way != "refused"} == {"a.test:443", "192.0.2.1:443"}
+
+
+@pytest.mark.parametrize(
+    ("value", "ndots", "direct"),
+    [
+        ("localhost,a:80", 1, {"a.test:80"}),
+        ("WWW:22", 0, {"www.a.test:22"}),
+        ("www.a:22", 5, {"www.a.test:22"}),
+        ("www.a,.a,b.", 1, set()),
+    ],
+)
+def test_a_short_name_is_direct_in_the_search_domains(monkeypatch, value, ndots, direct):
+    use_host_files(monkeypatch, resolv_conf=f"search a.test test\noptions ndots:{ndots}")
+    flags = replace(FLAGS, direct=(value,))
+    assert {str(target) for target, way in zip(TARGETS, ways(flags), strict=True) if not way} == direct
