@@ -82,6 +82,17 @@ def _pool_of(address: str) -> Cidr:
     return enclosing_cidr(family, number, POOL_PREFIXES[family])
 
 
+async def upstream_addresses(resolve: Resolve, name: str) -> tuple[str, ...]:
+    """Like ``real_addresses``, but fake IPs in one family count too, because the upstream may lack the other."""
+    addresses = await resolve(name)
+    if not any(map(_is_fake, addresses)):
+        return addresses
+    with contextlib.suppress(NoSuchName):
+        if any(map(_is_fake, await resolve(CONTROL_NAME))):
+            raise FakeAnswers(f"{name} has a fake IP, which CIDR rules can't check")
+    return await real_addresses(resolve, name)
+
+
 async def real_addresses(resolve: Resolve, name: str) -> tuple[str, ...]:
     """Return a name's addresses without the fake ones. Raises LookupFailed or FakeAnswers if none is left."""
     addresses = await resolve(name)

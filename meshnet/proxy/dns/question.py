@@ -101,7 +101,7 @@ class Question(Responder):
     def _may_be_short(self) -> bool:
         query = self.query
         is_for_address = query.record_type in FAMILY_OF_TYPE and not query.flags & wire.OPCODE_MASK
-        return is_for_address and bool(query.name and host_files().search_domains)
+        return is_for_address and bool(query.name) and any(host_files().search_domains)
 
     def _on_search_done(self, port: int, answer: NameAddresses | None) -> None:
         if answer is None:

@@ -143,7 +143,9 @@ class Resolver:
 
         self.ask(source, message, question_size, client, on_result)
 
-    def channel(self, source: ServerGroup, server: Endpoint, client: str, now: float, *, alone: bool = False) -> Channel:
+    def channel(
+        self, source: ServerGroup, server: Endpoint, client: str, now: float, *, alone: bool = False
+    ) -> Channel:
         """Return the channel for a query, with ``alone`` a connection of its own. Raises OSError or NotAllowed."""
         routes = source.way.routing.version() if source.way.routing else 0  # an open socket keeps its old route
         if source.transport == "udp":

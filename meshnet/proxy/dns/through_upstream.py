@@ -25,7 +25,7 @@ from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.channels import is_hang_up
 from meshnet.proxy.dns.choice import Servers
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, TooManyLookups, UpstreamDown
-from meshnet.proxy.dns.fake_addresses import CONTROL_NAME, FakePools, real_addresses
+from meshnet.proxy.dns.fake_addresses import CONTROL_NAME, FakePools, upstream_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
 from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS, Done, Result, ServerGroup, running_resolver
@@ -139,7 +139,7 @@ class UpstreamLookups:
         route.retry_if_due()
         if listed := host_files().hosts.get(name):
             return listed
-        addresses = await real_addresses(partial(route.look_up, client), name)
+        addresses = await upstream_addresses(partial(route.look_up, client), name)
         if self.answered.protects_rule:
             await route.fake_pools.require_outside(name, addresses)
         return addresses

@@ -1,9 +1,11 @@
 """``up`` works with what a company already has: proxy settings, local names, search lists and logrotate."""
 
+import ipaddress
 import signal
 
 import pytest
 
+from meshnet.proxy.wire.dns_message import PTR, ptr_record
 from tests.netns.rigging.egress import OTHER, SOCKS
 from tests.netns.rigging.egress import office as office
 from tests.netns.rigging.home import LAN, RELAY, SERVER, TV, WAN
@@ -65,15 +67,17 @@ def test_a_policy_that_was_learned_with_local_names_and_a_search_list_works(offi
     policy = office.folder / "policy"
     refused = office.folder / "refused"
     office.write("lan.conf", f"nameserver {LAN[4]}\nsearch corp.example lan\noptions ndots:5\n")
+    reverse_name = ipaddress.ip_address(TV[4]).reverse_pointer
 
     def work():
         assert office.curl("a.test", "-4").strip() == WAN[4]
         assert office.resolve("nas.lan") == TV[4]
+        assert ptr_record("nas.lan") in office.query(reverse_name, PTR)
 
     up = office.up(*LAN_FLAGS, "--learn", policy)
     work()
     up.stop()
-    assert policy.read_text() == "allow a.test:80\nallow nas.lan:53\n"
+    assert policy.read_text() == f"allow {reverse_name}:53\nallow a.test:80\nallow nas.lan:53\n"
 
     up = office.up(*LAN_FLAGS, "--policy", policy, "--learn", refused)
     work()

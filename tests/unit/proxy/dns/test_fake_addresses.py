@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshnet.proxy.dns.failures import LookupFailed, NoSuchName
-from meshnet.proxy.dns.fake_addresses import FakeAnswers, FakePools
+from meshnet.proxy.dns.fake_addresses import FakeAnswers, FakePools, upstream_addresses
 
 
 @pytest.mark.parametrize(
@@ -35,3 +35,11 @@ def test_only_a_range_that_unused_names_are_numbered_from_is_fake(answers, addre
         return await asyncio.gather(*checks, return_exceptions=True)
 
     assert set(map(type, asyncio.run(check_three_at_once()))) == {FakeAnswers if is_fake else type(None)}
+
+
+def test_an_upstream_may_fake_only_one_family():
+    async def resolve(_name):
+        return "198.18.0.2", "2001:db8::1"
+
+    with pytest.raises(FakeAnswers):
+        asyncio.run(upstream_addresses(resolve, "a.test"))
