@@ -58,7 +58,10 @@ class SearchList:
     def may_search_unseen(self, name: str) -> bool:
         """Return whether a lookup may search by itself, as libc's does. No deny rule may depend on the result."""
         rules = self._get_rules()
-        is_needed = "." not in name and (self._upstream is not None or host_files().needs_libc(name))
+        if self._upstream is None:
+            is_needed = "." not in name and host_files().needs_libc(name)
+        else:  # CIDR rules need the address of a name that the upstream couldn't complete
+            is_needed = "." not in name or self._full_names.get(name) == name
         listing = (rule for candidate in _candidates(name) for rule in rules.sender.listing(candidate))
         return is_needed and not any(rule.refuses for rule in listing)
 

@@ -346,3 +346,11 @@ async def test_a_query_on_which_the_resolver_hangs_up_fails_alone(sandbox, kinds
             replies = await asyncio.gather(*(box.ask(name, kind) for kind in kinds))
             assert list(map(summary, replies)) == ["SERVFAIL", "NXDOMAIN"][: len(kinds)]
         assert not box.notices
+
+
+@in_loop
+async def test_cidr_rules_find_a_partial_name_behind_a_proxy_without_dns(sandbox, monkeypatch):
+    async with sandbox(403, deny="private") as box:
+        use_host_files(monkeypatch, box.near.endpoint, resolv_conf="search test")
+        final, _ = await box.gateway.router.resolve(await route_to(box, "wiki.second"))
+        assert final.host == "192.0.2.5"
