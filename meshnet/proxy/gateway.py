@@ -172,9 +172,10 @@ class Gateway(Site):
     ) -> None:
         super().__init__(search=True)  # the sandbox has no search list of its own
         self._upstream = None if proxy is None else Upstream(proxy, resolver)
-        self.search_list = SearchList(self, get_rules, self._upstream)
-        self.direct.may_search = self.search_list.may_search_unseen
-        self.router = SandboxRouter(get_rules, proxy, self._look_up, on_proxy_failure, self.search_list)
+        search_list = SearchList(self, get_rules, self._upstream)
+        self.search = search_list.find
+        self.direct.may_search = search_list.may_search_unseen
+        self.router = SandboxRouter(get_rules, proxy, self._look_up, on_proxy_failure, search_list)
         self.names = self.router.names
         self._notify = notify
         self._topics: set[str] = set()

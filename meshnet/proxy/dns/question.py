@@ -93,8 +93,8 @@ class Question(Responder):
             self._forward(step, is_untouched=True)
         elif own := self._own_addresses():
             self._reply_with(own, SHORT_TTL_SECONDS)
-        elif self.site.search_list and self._may_be_short():
-            self._run_task(partial(self.site.search_list.find, name), partial(self._on_search_done, port))
+        elif self.site.search and self._may_be_short():
+            self._run_task(partial(self.site.search, name), partial(self._on_search_done, port))
         else:
             self._answer_by_rules(port)
 

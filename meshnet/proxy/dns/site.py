@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any
 
 from meshnet.core.model.name_policy import NameDecision
 from meshnet.core.model.own_proxy import DNS_PORT, VALIDATION, VALIDATION_FIX
 from meshnet.proxy.dns.choice import Asker, is_on_this_host
-from meshnet.proxy.dns.lookup import CachingResolver
+from meshnet.proxy.dns.lookup import CachingResolver, NameAddresses
 from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.dns.through_upstream import Upstream, UpstreamLookups
 from meshnet.proxy.events.event import Attempt
@@ -19,10 +19,12 @@ from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 if TYPE_CHECKING:
     from meshnet.proxy.dns.real_answers import RealAnswers
-    from meshnet.proxy.dns.search_list import SearchList
 
 ReportRefusal = Callable[[int], None]
 """Takes the client's port."""
+
+Search = Callable[[str, str], Coroutine[Any, Any, NameAddresses | None]]
+"""Applies this host's search list to a name, for a client that has none."""
 
 
 class Site(abc.ABC):
@@ -34,7 +36,7 @@ class Site(abc.ABC):
     names: NameTable
     configured_resolver: Endpoint | None = None
     real_answers: RealAnswers | None = None
-    search_list: SearchList | None = None
+    search: Search | None = None
     upstream_names: frozenset[str] = frozenset()
 
     def __init__(self, *, search: bool) -> None:
