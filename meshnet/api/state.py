@@ -6,9 +6,7 @@ import dataclasses
 
 from meshnet.api.inputs import as_namespace_ref, with_container
 from meshnet.api.known_specs import spec_of_rules, with_origin
-from meshnet.checks.loopback_drops import guard_warnings
-from meshnet.checks.other_rules import relay_warnings
-from meshnet.checks.sysctls import sysctl_problems
+from meshnet.checks.status import StatusChecks
 from meshnet.core.compiler.summary import summarise
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import NamespaceRef, open_namespace, require_capabilities
@@ -22,7 +20,6 @@ from meshnet.host.status import read_status
 from meshnet.host.status_report import Status
 from meshnet.host.store import read_store
 from meshnet.host.store_format import Stored, StoredSpec
-from meshnet.host.stored_facts import stored_policy
 from meshnet.host.user_files import File
 from meshnet.service.watch.emptied_lists import list_problems
 
@@ -35,18 +32,11 @@ def status(*, netns: File | None = None, pid: int | None = None, container: str 
     """
     pid = with_container(netns, pid, container)
     with Session(as_namespace_ref(netns, pid)) as session:
-        result = read_status(session, list_problems, sysctl_problems)
+        checks = StatusChecks(session)
+        result = read_status(session, list_problems, checks.host_problems)
         if result.unstored:
             result = _with_spec_of_rules(session, result)
-        if any(proxy.program == "unwrap" for proxy in result.health):
-            result = dataclasses.replace(result, warnings=(*result.warnings, *guard_warnings(session.namespace)))
-        if result.unknown or not result.proxy_ports():
-            return result
-        entries = read_store(session.namespace).specs
-        passed = relay_warnings(
-            session, [entry.spec for entry in entries], lambda: stored_policy(session.namespace, entries)
-        )
-        return dataclasses.replace(result, warnings=(*result.warnings, *passed))
+        return checks.complete(result)
 
 
 def stored_specs(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 
+from meshnet.checks.other_rules import Reading
 from meshnet.checks.table import missed_clients
 from meshnet.core.compiler.intent.real_addresses import with_admitted
 from meshnet.core.compiler.passes.captures import ACTIONS, decision_id
@@ -30,6 +31,7 @@ from meshnet.diagnosis.observe.active_rules import ActiveRules
 from meshnet.diagnosis.observe.namespace import read_namespace
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.host import applied_specs, store
+from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.health.proxies import read_applications
 from meshnet.host.health.supervised import connect_workers
 from meshnet.host.losses import Losses, find_losses, is_written_by_istio
@@ -98,6 +100,9 @@ class Verifier:
         replies = self._probe_replies()
         clashes = self._probe_clashes(has_clash_rules)
         later = self._probe_later_packets(has_clash_rules) if first.ok else Verification(())
+        probes = (*first.probes, *legs.probes, *replies, *clashes, *later.probes)
+        if self._subject.has_hosts and all(probe.ok for probe in probes):
+            probes += tuple(self._check_real_addresses())
 
         self._notices += missed_clients(session, self._spec)
         record_probes(session, counters_before)
@@ -105,7 +110,7 @@ class Verifier:
         unproven = self._find_unproven(first.probes)
         losses = self._find_losses()
         return Verification(
-            probes=(*first.probes, *legs.probes, *replies, *clashes, *later.probes),
+            probes=probes,
             not_probed=(*first.not_probed, *legs.not_probed, *later.not_probed),
             backend=session.backend,
             rules_untouched=tuple(self._meant_for_probes(untouched)),
@@ -161,6 +166,21 @@ class Verifier:
         self._notices += result.notices
         self._answered.update(probe for probe in result.probes if probe.leg in SIMULATED_LEGS)
         return result
+
+    def _check_real_addresses(self) -> Iterator[ProbeResult]:
+        """Yield a failure for each rule that drops real clients on lo. Probes have a temporary interface's address."""
+        combined = CombinedSpecs(self._session, tuple(self._specs), (self._spec,))
+        try:
+            drops = Reading(self._session).blocked(combined)
+        except (MeshnetError, OSError) as error:
+            self._notices.append(f"cannot check the rules against spoofing: {describe_error(error)}")
+            return
+        for blocked in drops:
+            self._notices.append(f"to let the traffic through, {blocked.fix}")
+            leg = LegKind.PROXY_TO_APPLICATION if blocked.flow.transparent else LegKind.APPLICATION_TO_PROXY
+            expected = combined.predict(blocked.flow)
+            failure = ProbeResult("real addresses", blocked.flow, expected.disposition, expected.reason, "dropped")
+            yield replace(failure, spec=expected.spec, leg=leg.value, problem=f"{blocked.cause} (simulated)")
 
     def _without_istios_differences(self, result: Verification) -> Verification:
         """Turn failures that Istio's rules always have into a note. The legs tell whether they affect this proxy."""

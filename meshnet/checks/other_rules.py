@@ -9,29 +9,33 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from meshnet.core.compiler.common import preserves_source
 from meshnet.core.compiler.intent.policy import Policy
 from meshnet.core.kernel.netfilter import nft
 from meshnet.core.kernel.netfilter.nft_outline import read_outlines
 from meshnet.core.kernel.process.tasks import run_task
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import AnySpec, HostSpec
-from meshnet.core.model.names import COMMENT_PREFIX
+from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX
 from meshnet.core.model.observed.passed_rules import unchecked
 from meshnet.core.model.text import printable
 from meshnet.core.reconciler.session import Session
 from meshnet.host.combined_specs import CombinedSpecs
 
 if TYPE_CHECKING:
+    from meshnet.checks.looped_flows import Blocked
+    from meshnet.core.model.observed.application import Application
     from meshnet.diagnosis.observe.active_rules import ActiveRules
     from meshnet.diagnosis.subject import LoadedRules
 
 INTERCEPTS = re.compile(r"tproxy|redirect", re.IGNORECASE)
 RESTRICTS = re.compile(r"drop|reject|mark|queue|tproxy", re.IGNORECASE)
-GUARDS = re.compile(r"(! -i |-i lo |iif(name)? (!=|\"lo\")).*(drop|reject)", re.IGNORECASE)
+DROPS = re.compile(r"\b(drop|reject)\b", re.IGNORECASE)
+OWN_CHAIN = re.compile(rf"^\tchain {CHAIN_PREFIX}.*\n(\t\t.*\n)*", re.MULTILINE)
 MAX_WARNINGS = 5
 
 
-class _Reading:
+class Reading:
     """Reads a namespace's rules at most once, because that takes seconds with thousands of iptables rules."""
 
     def __init__(self, session: Session) -> None:
@@ -50,13 +54,31 @@ class _Reading:
 
         return read_namespace(self.session.namespace)
 
+    def blocked(self, combined: CombinedSpecs | None, applications: Sequence[Application] = ()) -> list[Blocked]:
+        """Return the connections over lo that are certain to be dropped, of the new specs and to the applications."""
+        uses_lo = bool(applications) or (combined is not None and _sends_over_lo(combined))
+        if not (uses_lo and self.has_foreign(DROPS)):
+            return []
+        from meshnet.checks.looped_flows import find_blocked
 
-_readings: WeakKeyDictionary[CombinedSpecs, _Reading] = WeakKeyDictionary()
+        loaded, _ = self.parsed
+        return list(find_blocked(loaded, combined, applications))
 
 
-def _reading(combined: CombinedSpecs) -> _Reading:
+def _sends_over_lo(combined: CombinedSpecs) -> bool:
+    pod = combined.new_interception
+    if pod is not None and preserves_source(pod):
+        return True
+    captures = (capture for _, capture in combined.captures(only_new=True))
+    return any(capture.is_proxied and capture.selector.direction == "out" for capture in captures)
+
+
+_readings: WeakKeyDictionary[CombinedSpecs, Reading] = WeakKeyDictionary()
+
+
+def _reading(combined: CombinedSpecs) -> Reading:
     """Return the reading that the checks after one change share."""
-    return _readings.setdefault(combined, _Reading(combined.session))
+    return _readings.setdefault(combined, Reading(combined.session))
 
 
 def forget_reading(combined: CombinedSpecs) -> None:
@@ -98,32 +120,21 @@ def conflict_warnings(combined: CombinedSpecs) -> list[str]:
 
 
 def spoof_guard_warnings(combined: CombinedSpecs) -> Iterator[str]:
-    """Yield a warning for each chain that drops the packets between a local client and its proxy."""
-    captures = (capture for _, capture in combined.captures(only_new=True))
-    has_local_clients = any(capture.is_proxied and capture.selector.direction == "out" for capture in captures)
-    if not (combined.new_hosts and has_local_clients and _reading(combined).has_foreign(GUARDS)):
-        return
-    from meshnet.diagnosis.conversations.system import live_systems
-    from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
-    from meshnet.diagnosis.pod import PodSettings
-    from meshnet.diagnosis.snapshot import Snapshot
-
-    loaded, _ = _reading(combined).parsed
-    for system in live_systems(Snapshot(loaded), PodSettings()):
-        for finding in check_spoof_guards(system):
-            yield f"{finding.summary}. To fix that, {finding.fix}"
+    """Yield a warning for each chain that drops the packets between a proxy and a local client or application."""
+    yield from map(str, _reading(combined).blocked(combined))
 
 
 def passed_rule_warnings(combined: CombinedSpecs) -> list[str]:
-    return _relay_warnings(_reading(combined), combined.specs, lambda: combined.policy) if combined.new_hosts else []
+    return passed_rules(_reading(combined), combined.specs, lambda: combined.policy) if combined.new_hosts else []
 
 
 def relay_warnings(session: Session, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
     """Return a warning for each rule that meshnet's proxy passes. ``specs`` are all of the namespace's."""
-    return _relay_warnings(_Reading(session), specs, policy)
+    return passed_rules(Reading(session), specs, policy)
 
 
-def _relay_warnings(reading: _Reading, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
+def passed_rules(reading: Reading, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
+    """Like ``relay_warnings``, for a caller that shares its reading with other checks."""
     if not any(isinstance(spec, HostSpec) and spec.uses_own_proxy for spec in specs):
         return []
     try:
@@ -144,4 +155,5 @@ def _foreign_text(session: Session) -> Iterator[str]:
     for table in read_outlines():
         if table.base_chains and not table.comment.startswith(COMMENT_PREFIX):
             # A table that can't be listed by its name may have anything in it.
-            yield run_task(partial(nft.begin_list, table.name, table.family)) or "tproxy"
+            listing = run_task(partial(nft.begin_list, table.name, table.family)) or "tproxy"
+            yield OWN_CHAIN.sub("", listing)

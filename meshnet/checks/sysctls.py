@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator
 
 from meshnet.checks.forwarding import forwarding_warnings
@@ -15,8 +14,7 @@ from meshnet.host.combined_specs import CombinedSpecs
 
 def sysctl_problems(applied: CombinedSpecs) -> Iterator[str]:
     """Yield a message for each sysctl that makes the kernel drop or misdirect the clients' traffic."""
-    combined = copy.copy(applied)
-    combined.new = applied.specs
+    combined = applied.as_new()
     # A return path to an application on loopback works with src_valid_mark, so only TPROXY is sure to fail.
     combined.intent = replace(applied.intent, return_path=None)
     for find in (source_validation_warnings, br_netfilter_warnings, forwarding_warnings):

@@ -17,7 +17,7 @@ from meshnet.checks.lookup_services import lookup_service_warnings
 from meshnet.checks.overruled import overruled_warnings
 from meshnet.checks.own_proxy import own_proxy_warnings
 from meshnet.checks.passthrough import passthrough_warnings
-from meshnet.checks.vpns import exit_node_warnings
+from meshnet.checks.vpns import exit_node_warnings, vpn_mark_warnings
 from meshnet.checks.writable import writable_warnings
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import AnySpec
@@ -93,6 +93,7 @@ CHECKS = (
     Check("the upstreams on this host", local_upstream_warnings),
     Check("systemd-resolved and nscd", lookup_service_warnings),
     Check("Tailscale's lookups", exit_node_warnings),
+    Check("a VPN's own connections", vpn_mark_warnings),
     Check("the specs against each other", overruled_warnings),
     Check("br_netfilter", interfaces.br_netfilter_warnings),
     Check("src_valid_mark", interfaces.source_validation_warnings),

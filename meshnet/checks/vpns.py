@@ -1,17 +1,44 @@
-"""Warn about the lookups that a Tailscale exit node makes for its clients."""
+"""Warn about the lookups that a Tailscale exit node makes for its clients, and about a VPN's own connections."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from meshnet.core.kernel.host_facts import vpn_marks
 from meshnet.core.kernel.netlink.interfaces import read_interfaces
 from meshnet.core.model.captures import Addresses, Selector
 from meshnet.core.model.cidr import parse_cidr
+from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import matches_interface
 from meshnet.host.combined_specs import CombinedSpecs
 
 TAILSCALE_PREFIX = "tailscale"
 TAILNET = Addresses.of(map(parse_cidr, ("100.64.0.0/10", "fd7a:115c:a1e0::/48")))
+ANY_NETWORK = {4: parse_cidr("203.0.113.0/24"), 6: parse_cidr("2001:db8::/64")}
+
+
+def vpn_mark_warnings(combined: CombinedSpecs) -> Iterator[str]:
+    """Yield a warning for each VPN whose own connections a new Interception gives to its proxy.
+
+    Only a Host exempts them, because a pod's rules must not depend on which program applied them.
+    """
+    spec = combined.new_interception
+    if spec is None:
+        return
+    for mark in vpn_marks():
+        predictions = map(combined.predict, _marked_flows(combined, mark.number))
+        if any(one.disposition == "outbound-proxy" and one.spec not in combined.hosts for one in predictions):
+            yield (
+                f"{spec.name} intercepts the connections that a VPN marks with {mark.number:#x} to keep them out of "
+                "its tunnel. The proxy connects without that mark, so they may enter the tunnel. To fix that, use "
+                "kind: Host, which exempts them, or exempt root with `outbound.excludeUsers: [{uids: [0]}]`"
+            )
+
+
+def _marked_flows(combined: CombinedSpecs, mark: int) -> Iterator[Flow]:
+    for family in combined.families:
+        first = ANY_NETWORK[family].network
+        yield Flow("out", family, "tcp", first + 1, first + 2, 443, "", uid=0, gid=0, mark=mark, cgroup="")
 
 
 def exit_node_warnings(combined: CombinedSpecs) -> Iterator[str]:

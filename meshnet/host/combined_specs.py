@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from functools import cached_property
 
@@ -53,6 +54,12 @@ class CombinedSpecs:
         names = {spec.name for spec in self.new}
         lists = (captures for captures in self.lists if captures.name in names or not only_new)
         return ((captures, capture) for captures in lists for capture in captures.captures)
+
+    def as_new(self) -> CombinedSpecs:
+        """Return a copy in which every spec counts as new, so that a check covers them all."""
+        combined = copy.copy(self)
+        combined.new = self.specs
+        return combined
 
     @property
     def new_hosts(self) -> list[HostSpec]:

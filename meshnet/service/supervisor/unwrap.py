@@ -17,7 +17,9 @@ from meshnet.core.kernel import libc
 from meshnet.core.kernel.engines import container_pid
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netns import Namespace, NamespaceRef, namespace_ref, open_namespace
+from meshnet.core.model.cidr import parse_address
 from meshnet.core.model.errors import MeshnetError, UsageError
+from meshnet.core.model.observed.application import Application
 from meshnet.core.model.ranges import merge_ranges
 from meshnet.core.reconciler.session import BackendOption
 from meshnet.host.locks import is_locked
@@ -311,7 +313,13 @@ class UnwrapService(Service):
             self._targets = self._targets_in(namespace)
             self._set_accepting(accepts=True)
             if self._path is None or not self._path.rules.serves(namespace, self.name):
-                rules = Rules(namespace, self.name, self._backend, self._log, may_wait=self._may_wait)
+                applications = [
+                    Application(self._unwrap.transport, *parse_address(target.host), target.port)
+                    for target in map(self._unwrap.first_destination, self._targets)
+                ]
+                rules = Rules(
+                    namespace, self.name, self._backend, self._log, may_wait=self._may_wait, applications=applications
+                )
                 stack.enter_context(rules)
                 self._next_path = _ReturnPath(rules, stack.pop_all())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +15,7 @@ from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace
 from meshnet.core.model.errors import ToolError
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.names import NFT_TABLE
+from meshnet.core.model.observed.application import Application
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.host import applied_specs, confirm, store
@@ -57,10 +58,12 @@ class Rules:
         log: Callable[[str], None],
         *,
         may_wait: bool = True,
+        applications: Sequence[Application] = (),
     ) -> None:
         self.namespace = namespace
         self._backend = backend
         self._log = log
+        self._applications = applications
         self._may_wait = may_wait
         self._ref = CURRENT_NAMESPACE if namespace.is_current else namespace.fd_ref
         self._spec = HostSpec(name, routing=RETURN_PATH)
@@ -144,7 +147,7 @@ class Rules:
             applied = self._describe(session)
             lines = [str(notice) for notice in session.notices if notice.is_warning]
         try:
-            warnings = run_apart(partial(guard_warnings, self.namespace))  # keeps workers small
+            warnings = run_apart(partial(guard_warnings, self.namespace, self._applications))  # keeps workers small
         except ToolError as error:
             warnings = [f"cannot check the rules against spoofing: {error.message}"]
         lines += (f"warning: {warning}" for warning in warnings)

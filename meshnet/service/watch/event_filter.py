@@ -19,6 +19,7 @@ from meshnet.service.watch.readings import Interest
 Urgency = Literal["input", "damage", "doubt"]
 """Something that the specs depend on has changed, or meshnet's own rules have, or they may have."""
 
+WG_QUICK_PREFIX = "wg-quick-"
 TAGS = (COMMENT_PREFIX.encode(), CHAIN_PREFIX.encode())
 
 
@@ -55,6 +56,8 @@ def _nft_urgency(event: Event, interest: Interest) -> Urgency | None:
         return "damage"
     if interest.reply_interfaces and event.type not in (NEW_ELEMENTS, DELETE_ELEMENTS):
         return "doubt"  # the DNAT for UDP servers depends on other programs' rules
+    if change.is_to_table and change.table.startswith(WG_QUICK_PREFIX):
+        return "doubt"  # its rule against spoofing comes after the policy rules that announce a VPN
     if change.family == INET or interest.backend != "iptables-nft" or change.table not in BUILT_IN_CHAINS:
         return None
     may_hide_entry = change.is_insertion and change.chain in BUILT_IN_CHAINS[change.table]

@@ -6,11 +6,15 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from meshnet.checks.other_rules import Reading
 from meshnet.core.kernel.container_senders import look_up_senders
+from meshnet.core.kernel.host_facts import vpn_marks
+from meshnet.core.kernel.netfilter.nft_outline import read_outlines
 from meshnet.core.kernel.netlink.events import Subscription
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.core.model.errors import MeshnetError, ToolError, describe_error
+from meshnet.core.model.names import NFT_TABLE
 from meshnet.core.model.observed.containers import NamedSender
 from meshnet.core.model.plan import ChangeSet
 from meshnet.core.model.value import replace
@@ -56,6 +60,7 @@ class State:
     containers: tuple[NamedSender, ...] = ()
     unchecked: Unchecked | None = None
     was_valid_mark_off: bool = False
+    neighbours: frozenset[object] | None = None  # other programs' tables, and the marks of VPNs
 
 
 @dataclass(slots=True)
@@ -96,6 +101,7 @@ class Check:
         self._state = State(last.interest, dict(last.readings), list_states=dict(last.list_states))
         self._state.unchecked = last.unchecked
         self._state.was_valid_mark_off = last.was_valid_mark_off
+        self._state.neighbours = last.neighbours
         self._outcome = RepairResult(self._state)
         self._lock = NamespaceLock(namespace)
 
@@ -103,6 +109,7 @@ class Check:
         try:
             self._run()
             self._end_escapes()
+            self._check_new_neighbours()
         except (MeshnetError, OSError) as error:
             self._outcome.has_failed = True
             failure = Failed.of(error)
@@ -140,6 +147,25 @@ class Check:
             return
         if ended:
             self._log(Entry("warning", f"reset {count(ended, 'connection')} that passed while the rules were missing"))
+
+    def _check_new_neighbours(self) -> None:
+        """Name the rules of a new VPN or firewall that drop the packets on lo. That is too slow for every check."""
+        try:
+            with self._namespace.entered():
+                tables = [table for table in read_outlines() if not table.name.startswith(NFT_TABLE)]
+                neighbours = frozenset((*vpn_marks(), *((table.family, table.name) for table in tables)))
+            self._state.neighbours = neighbours
+            if self._last.neighbours is None or neighbours <= self._last.neighbours or self._outcome.is_undone:
+                return
+            stored = store.read_store(self._namespace)
+            if not stored.specs:
+                return
+            with self._session(stored) as session:
+                combined = Restore(session, stored, stored.specs).combined.as_new()
+                for blocked in Reading(session).blocked(combined):
+                    self._report(Entry("warning", str(blocked)))
+        except (MeshnetError, OSError) as error:
+            self._report(Entry("warning", f"cannot check the rules against spoofing: {describe_error(error)}"))
 
     def _is_in_sync(self) -> bool:
         """Return whether nothing needs a repair, without taking the lock."""

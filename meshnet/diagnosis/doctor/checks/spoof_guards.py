@@ -20,18 +20,17 @@ from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.verdicts import Drop
 from meshnet.core.rules.fields import InterfaceNames
 from meshnet.core.rules.ruleset import Rule
-from meshnet.core.rules.stops import Stop
-from meshnet.core.rules.trace import Hop
 from meshnet.core.rules.walk import ChainWalker, final_target
-from meshnet.diagnosis.conversations.capture_rules import is_own, of_kind, required
+from meshnet.diagnosis.conversations.capture_rules import conditions, is_own, of_kind, required
+from meshnet.diagnosis.conversations.looped import RECEIVING_HOOKS, LoopedDrop, LoopedTraffic
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.fixes.owners import ChainOwner, chain_owner
 from meshnet.diagnosis.doctor.report import Finding
-from meshnet.simulate.conversation import simulate_connection
 
 MAX_GUARDS = 16
 MAX_FLOWS_PER_GUARD = 200
 TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp")
+FIREWALLD_SETTINGS = {"filter_PREROUTING": "IPv6_rpfilter=no", "filter_OUTPUT": "RFC3964_IPv4=no"}
 TAILSCALE_FIX = "give this node the attribute disable-linux-cgnat-drop-rule in the tailnet's policy"
 
 
@@ -41,21 +40,21 @@ def check_spoof_guards(system: System) -> Iterator[Finding]:
         return
     chains = set()
     for guard in islice(_guards(system), MAX_GUARDS):
-        system.listen((), everywhere=True)
+        traffic = LoopedTraffic(system)
         for flow in islice(_flows(system, guard), MAX_FLOWS_PER_GUARD):
-            hop = _blocker(system, flow)
-            if hop is None or hop.rule != guard:
+            drop = traffic.client_drop(flow)
+            if drop is None or drop.hop.rule != guard:
                 continue
-            if (hop.table, hop.chain) not in chains:
-                chains.add((hop.table, hop.chain))
-                yield _describe(system, flow, hop, guard)
+            if (drop.hop.table, drop.hop.chain) not in chains:
+                chains.add((drop.hop.table, drop.hop.chain))
+                yield describe_drop(system, drop)
             break
 
 
 def _guards(system: System) -> Iterator[Rule]:
     """Yield other programs' rules that stop certain addresses on some interfaces, including lo."""
     for table in system.rules.tables:
-        for chain in ChainWalker(table).from_hooks(lambda base: base.hook in ("PREROUTING", "INPUT")):
+        for chain in ChainWalker(table).from_hooks(lambda base: base.hook in RECEIVING_HOOKS):
             yield from filter(is_guard, chain.rules)
 
 
@@ -85,40 +84,59 @@ def _flows(system: System, guard: Rule) -> Iterator[Flow]:
         yield replace(system.outbound_flow(transport, server, port), **{field: owner})
 
 
-def _blocker(system: System, flow: Flow) -> Hop | None:
-    """Return the rule that stops a connection which stays on this host."""
-    steps = simulate_connection(system.pod, flow, None).steps
-    last = steps[-1].trace
-    return last.hops[-1] if last.stop is Stop.RULE and steps[0].trace.end != "left" else None
+def describe_drop(system: System, drop: LoopedDrop) -> Finding:
+    """Return the rule or policy that stops a connection over lo, with a fix that outlasts its program's restart."""
+    flow = drop.flow
+    hop = drop.hop
+    place = printable(f"{hop.table} {hop.chain}")
+    culprit = f"the rule `{printable(hop.rule.display_text, 300)}` in {place}" if hop.rule else f"the policy of {place}"
+    if flow.transparent:
+        application = f"{system.endpoint(flow.destination, flow.port)} ({flow.transport.upper()})"
+        summary = f"{culprit} stops the proxy's connections from its clients' addresses to {application}"
+        detail = "the packets between the proxy and the application cross lo with the client's address"
+    else:
+        servers = _guarded_network(drop) or f"other hosts over IPv{system.family}"
+        summary = (
+            f"{culprit} stops the intercepted connections of local programs to {servers}, "
+            f"such as those to {flow.transport.upper()} port {flow.port}"
+        )
+        detail = "the packets between the client and the proxy cross lo with the server's address"
+    return Finding("dropped", system.family, summary, (detail,), _fix(system, drop), system.locate(hop))
 
 
-def _guarded_network(system: System, guard: Rule, server: int) -> Cidr | None:
-    for first, last in _guarded_ranges(guard):
-        if first <= server <= last:
-            return enclosing_cidr(system.family, first, ADDRESS_BITS[system.family] - (first ^ last).bit_length())
+def _guarded_network(drop: LoopedDrop) -> Cidr | None:
+    family = drop.flow.family
+    for first, last in _guarded_ranges(drop.hop.rule) if drop.hop.rule else ():
+        if first <= drop.flow.destination <= last:
+            return enclosing_cidr(family, first, ADDRESS_BITS[family] - (first ^ last).bit_length())
     return None
 
 
-def _describe(system: System, flow: Flow, hop: Hop, guard: Rule) -> Finding:
-    place = printable(f"{hop.table} {hop.chain}")
-    servers = _guarded_network(system, guard, flow.destination) or "other hosts"
-    summary = (
-        f"the rule `{printable(guard.display_text, 300)}` in {place} stops the intercepted connections of local "
-        f"programs to {servers}, such as those to {flow.transport.upper()} port {flow.port}"
-    )
-    details = ("the packets between the client and the proxy cross lo with the server's address",)
-    is_server_destination = any(match.side == "destination" for match in required(guard.matches, Address))
+def _fix(system: System, drop: LoopedDrop) -> str:
+    hop = drop.hop
     owner = chain_owner(hop.table, hop.chain)
     if owner is ChainOwner.TAILSCALE:
-        fix = f"{TAILSCALE_FIX}. Don't edit {place}, because tailscaled refills it"
-    elif owner is ChainOwner.WG_QUICK:
+        return f"{TAILSCALE_FIX}. Don't edit {printable(f'{hop.table} {hop.chain}')}, because tailscaled refills it"
+    if owner is ChainOwner.WG_QUICK:
         command = f"nft insert rule {'ip' if system.family == 4 else 'ip6'} wg-quick-%i preraw iifname lo accept"
-        fix = f"add `PostUp = {command}` to the tunnel's configuration"
-    elif is_server_destination and isinstance(servers, Cidr):
-        fix = (
+        return f"add `PostUp = {command}` to the tunnel's configuration"
+    if owner is ChainOwner.FIREWALLD and system.family == 6 and hop.chain in FIREWALLD_SETTINGS:
+        return f"set {FIREWALLD_SETTINGS[hop.chain]} in /etc/firewalld/firewalld.conf, and restart firewalld"
+    servers = _guarded_network(drop)
+    guards_destination = any(match.side == "destination" for match in required(conditions(hop), Address))
+    is_tproxy_request = drop.is_first_packet and not drop.flow.transparent and not drop.trace.redirected
+    if servers and guards_destination and is_tproxy_request:
+        if not system.host_rules:
+            return f"use `outbound.mode: redirect`, or add {servers} to outbound.excludeCidrs"
+        return (
             "use `action: redirect` for local programs, "
             f'or exempt these servers with a first rule `{{to: {{cidrs: ["{servers}"]}}, action: direct}}`'
         )
+    if hop.hook in RECEIVING_HOOKS:
+        packets = "packets from lo"
+    elif drop.is_first_packet:  # OUTPUT still sees the interface of the route before the redirect
+        packets = f"packets to {system.format(drop.trace.destination)}"
     else:
-        fix = "accept packets from lo before that rule, in the configuration of the program that writes it"
-    return Finding("dropped", system.family, summary, details, fix, system.locate(hop))
+        packets = "packets of established connections"
+    position = "before that rule" if hop.rule else "in that chain"
+    return f"accept {packets} {position}, in the configuration of the program that writes it"
