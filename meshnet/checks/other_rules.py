@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from meshnet.core.compiler.common import preserves_source
 from meshnet.core.compiler.intent.policy import Policy
 from meshnet.core.kernel.netfilter import nft
-from meshnet.core.kernel.netfilter.nft_outline import read_outlines
+from meshnet.core.kernel.netfilter.nft_outline import TableOutline, read_outlines
 from meshnet.core.kernel.process.tasks import run_task
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import AnySpec, HostSpec
@@ -148,12 +148,26 @@ def passed_rules(reading: Reading, specs: Sequence[AnySpec], policy: Callable[[]
         return [str(unchecked(describe_error(error)))]
 
 
+def _has_only_own_entries(table: TableOutline, dump: str) -> bool:
+    """Return whether every rule at a table's hooks is meshnet's, by iptables-nft's dump. That saves a run of nft."""
+    section = f"\n{dump}".partition(f"\n*{table.name}\n")[2].partition("\nCOMMIT")[0]
+    own_lines = [line for line in section.splitlines() if COMMENT_PREFIX in line]
+    return all(
+        chain.accepts and chain.rule_count == sum(f"-A {chain.name} " in line for line in own_lines)
+        for chain in table.base_chains
+    )
+
+
 def _foreign_text(session: Session) -> Iterator[str]:
     """Yield other programs' rules as text. A search in that is much faster than parsing all rules."""
-    for dump in session.kernel.dump_iptables().values():
+    dumps = session.kernel.dump_iptables()
+    for dump in dumps.values():
         yield from (line for line in dump.splitlines() if COMMENT_PREFIX not in line)
+    by_family = {"ip": dumps.get(("iptables-nft", 4), ""), "ip6": dumps.get(("iptables-nft", 6), "")}
     for table in read_outlines():
-        if table.base_chains and not table.comment.startswith(COMMENT_PREFIX):
+        if _has_only_own_entries(table, by_family.get(table.family, "")):
+            continue
+        if not table.comment.startswith(COMMENT_PREFIX):
             # A table that can't be listed by its name may have anything in it.
             listing = run_task(partial(nft.begin_list, table.name, table.family)) or "tproxy"
             yield OWN_CHAIN.sub("", listing)

@@ -27,7 +27,7 @@ def vpn_mark_warnings(combined: CombinedSpecs) -> Iterator[str]:
         return
     for mark in vpn_marks():
         predictions = map(combined.predict, _marked_flows(combined, mark.number))
-        if any(one.disposition == "outbound-proxy" and one.spec not in combined.hosts for one in predictions):
+        if any(result.disposition == "outbound-proxy" and result.spec not in combined.hosts for result in predictions):
             yield (
                 f"{spec.name} intercepts the connections that a VPN marks with {mark.number:#x} to keep them out of "
                 "its tunnel. The proxy connects without that mark, so they may enter the tunnel. To fix that, use "

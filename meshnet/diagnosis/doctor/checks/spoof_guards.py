@@ -105,8 +105,10 @@ def describe_drop(system: System, drop: LoopedDrop) -> Finding:
 
 
 def _guarded_network(drop: LoopedDrop) -> Cidr | None:
+    if drop.hop.rule is None:
+        return None
     family = drop.flow.family
-    for first, last in _guarded_ranges(drop.hop.rule) if drop.hop.rule else ():
+    for first, last in _guarded_ranges(drop.hop.rule):
         if first <= drop.flow.destination <= last:
             return enclosing_cidr(family, first, ADDRESS_BITS[family] - (first ^ last).bit_length())
     return None
