@@ -124,6 +124,8 @@ class Judge:
         if sighting.way in UPSTREAMS and attempt.name:  # a name has no route of its own, so the default one counts too
             exits.append(self._exit_of(flow._replace(address=HOST_RESOLVER[flow.family])))
         has_local_upstream = sighting.way in UPSTREAMS and UPSTREAMS[sighting.way].is_local
+        if sighting.way in UPSTREAMS and not has_local_upstream:  # `to.interfaces` is about where packets leave
+            exits.append(sighting.interface)
         for spec in self._specs:
             if has_local_upstream and spec.confines(flow, exits[0]):
                 continue  # as in ``confines_helper``: nothing has left this host, and the upstream has its own user

@@ -127,7 +127,8 @@ class _Player:
             await self._try(make_judge, second, attempts[middle:], TEST_PORTS)
         self._result.output = self._site.output
         if "Traceback" in self._result.output:
-            self._result.findings.append((FAULT, "meshnet printed a traceback"))
+            _, _, traceback = self._result.output.partition("Traceback")
+            self._result.findings.append((FAULT, f"meshnet printed a traceback{traceback[:5000]}"))
         return self._result
 
     async def _start_meshnet(self):
