@@ -1,5 +1,10 @@
 """Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md.
 
+These aliases are defined beside today's names instead: ``Answered`` for ``CallResult``, ``spec_of_pod`` for
+``spec_from_pod``, ``sidecar.known`` for ``has_identity``, ``interfaces.capturing`` for ``all_guests``, and
+``passthrough.of`` for ``for_family``. The metric ``meshnet_cni_pods`` is now
+``count by (state) (meshnet_cni_pod_captured)``.
+
 To move or rename a module:
 
 1. Move the module and its tests with ``git mv``, and update the imports.

@@ -111,7 +111,11 @@ class Ledger:
         self.last_failure = reason
 
     def stats(self) -> dict[str, int | str]:
-        """Return the counters, keyed by their names in the JSON output."""
+        """Return the counters, keyed by their names in the JSON output.
+
+        The accepted connections include the refused ones. For UDP, ``upstream_failures`` includes dropped datagrams.
+        The output also has ``records_lost``, the number of dropped log records.
+        """
         return {
             "accepted_inbound": self.accepted["inbound"],
             "accepted_outbound": self.accepted["outbound"],

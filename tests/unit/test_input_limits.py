@@ -1,4 +1,4 @@
-"""Each reader refuses input beyond the limits in docs/reference/commands.md."""
+"""Each reader refuses input beyond its limits, and names the limit."""
 
 import json
 

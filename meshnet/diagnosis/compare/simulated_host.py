@@ -1,4 +1,14 @@
-"""The host on which ``compare`` runs two rule sets: its addresses, and each side's policy routing."""
+"""The host on which ``compare`` runs two rule sets: its addresses, and each side's policy routing.
+
+``--outcomes`` follows the client's first two packets of new connections, and pings, while the proxy listens. Of the
+loopback addresses, it tries only 127.0.0.1 and ::1. It assumes the following:
+
+- A script's ``ip rule`` and ``ip route`` commands apply, except for the main table. Without any, TPROXY's marks are
+  routed to the host.
+- Without ``--address``, the host has one address, preferably in a private network that the rules exempt.
+- If the rules test a mark that they never set, it is the proxy's, and both sides must exempt it.
+- If only one side has IPv6 rules, only IPv4 is compared, unless both are specs.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,20 @@
 Each case in the file has a rule set and a sidecar. Two connections are simulated for it: one from the client, and one
 from inside the pod to the pod's own address, like a readiness check. The second connection is needed to find some
 redirect loops, because the client's connection can fail before it reaches the loop.
+
+Both connections use IPv4 and port 80. The file has these keys:
+
+- ``topology.client`` and ``topology.pod``: Text that starts with the client's address, and with the pod's address and
+  prefix length.
+- ``topology.policy_routing``: An ``ip rule add fwmark MARK lookup TABLE`` command.
+- ``cases``: A list of objects, each with the keys below.
+- ``name`` and ``rules``: The case's name, and its ``iptables-save`` file, relative to the case file.
+- ``policy_routing``: Whether the pod has that policy rule.
+- ``proxy``: The sidecar's ``inbound_port``, ``outbound_port`` and ``gid``, and whether it is ``transparent``.
+  ``original_src`` says whether it connects from the client's address, and ``original_src_mark`` with which mark.
+  ``dials`` is ``original destination`` or ``IP:PORT``, and ``bind`` is its source address or null.
+- ``measured``: A list of objects with ``proxy_uid``, ``route_localnet`` and the ``outcome``, which is the address that
+  the application saw, ``loop`` or ``reset``.
 """
 
 from __future__ import annotations
@@ -29,7 +43,7 @@ from meshnet.simulate.walk import SimulatedNamespace
 
 ORIGINAL_DESTINATION = "original destination"
 APPLICATION_PORT = 80
-HINT = "see docs/reference/explain.md for the format of a case file"
+HINT = "see docs/scenario/cases.json for an example of a case file"
 TOPOLOGY_FORMAT = 'client as "IP", pod as "IP/PREFIX", policy_routing as an ip rule command, and cases as a list'
 CASE_FORMAT = (
     'proxy.dials as "IP:PORT", proxy.bind as "IP" or null, measured as a list, and numeric ids, ports and mark'

@@ -1,4 +1,9 @@
-"""Choose the proxy's limits from the files and the memory that it may use."""
+"""Choose the proxy's limits from the files and the memory that it may use.
+
+The memory is the lowest limit of the process's cgroups, or else the host's. An option overrides the estimate from the
+memory, but not the file limit. Inbound and outbound traffic are each guaranteed half of the resources, and may borrow
+what the other doesn't use.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 TCP keep-alive covers only idle connections, and the kernel retransmits for 15 minutes. TCP_USER_TIMEOUT would be
 shorter, but it also drops a live peer that has stopped reading.
+
+A peer that vanishes is dropped within 90 seconds. If it had stopped reading, kernels before Linux 6.15 need up to six
+minutes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Copy data in both directions between each client and its upstream socket.
 
 The relay forwards half-closes and buffers at most one chunk per direction. If a socket fails, the data that it had
-already received is delivered before the connection ends.
+already received is delivered before the connection ends, unless the receiver reads nothing for 10 seconds.
 """
 
 from __future__ import annotations

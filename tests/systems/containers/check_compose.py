@@ -158,7 +158,8 @@ def test_egress(machine, meshnet_image):
 def test_one_service_through_socks(machine):
     """The guide's recipe. The service connects as it starts, so a late rule would show."""
     guide = (ROOT / "docs/guides/containers.md").read_text()
-    compose, spec = map(textwrap.dedent, re.findall(r"(?ms)^ *```yaml\n(.*?)^ *```$", guide))
+    compose = textwrap.dedent(re.findall(r"(?ms)^ *```yaml\n(.*?)^ *```$", guide)[0])
+    spec = (ROOT / "docs/examples/web.yaml").read_text()
     networks = compose[compose.index("\nnetworks:") :]
     service = {"image": IMAGE, "init": True, "command": f"sh -c 'peer ask tcp {REMOTE[4]} {PORT}; sleep 600'"}
     services = {"web": service | {"networks": ["web"]}, "other": service}

@@ -94,16 +94,16 @@ def own_proxy(reader, section):
     dnsmasq = f"dnsmasq -k -C /dev/null -R -h --pid-file= -u root --address=/example.com/{SERVER[4]} --local=/#/"
     reader.start_server(dnsmasq, 53, "outside")
     Section(GUIDE, "Send a container through a proxy", reader).follow("Give the service")
-    section.follow("Give the service")
-    section.follow("Start the service")
+    reader.output(f"meshnet apply {DOCS}/examples/web.yaml; docker compose up -d")
     assert reader.fetch("example.com") is None
-    section.follow("Start the proxy")
     bridge = re.search(r"([0-9.]+) as\s+`local_ip`", page(GUIDE))[1]
     reader.save("redsocks.conf", (DOCS / "proxies/redsocks.conf").read_text().replace("127.0.0.1", bridge))
     redsocks = reader.start_server(section.code("redsocks -c"), 12345)
-    section.follow("Check the result")
-    assert "no problem found" in section.run("sudo meshnet doctor")
-    section.follow("To undo it")
+    assert reader.fetch("example.com") == RELAY[4]
+    report = section.run("sudo meshnet doctor")
+    assert "proxied :12345" in report and "no problem found" in report
+    assert "no problem found" in reader.output("meshnet doctor")
+    reader.output("meshnet remove --name web")
     reader.stop(redsocks, signal.SIGTERM)
     assert reader.fetch("example.com") == HOST[4]
     section.skip("meshnet remove --name egress", "check_compose.py runs it, with that compose.yaml")

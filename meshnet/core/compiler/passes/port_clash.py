@@ -7,14 +7,18 @@ The proxy's connections therefore get a separate conntrack zone. ``core/reconcil
 when the zone changes. If a change fails, ``core/reconciler/kernel_support/fallback.py`` loads these rules alone to see
 whether the kernel lacks a module, and the spec is then compiled without them.
 
+The zone applies to the original direction only, because the application's replies look the same as the proxy's. That is
+enough for REDIRECT, for UDP and for front proxies.
+
 On a TPROXY gateway, the servers' replies have the zone too. They belong to one of the proxy's sockets, so a rule can
 recognise them, and no port has to change.
 
-Inbound TPROXY takes these further steps:
+Inbound TPROXY needs more, because the proxy's accepted socket and the application's would have the same addresses and
+ports. It takes these further steps:
 
 - NAT moves the proxy's source port into 1024-32767. Clients without NAT use higher ports, so they never clash.
 - A SYN from that range is redirected if it matches one of the application's sockets. TPROXY would find that socket, and
-  drop the SYN.
+  drop the SYN. If the application listens on only one address, every SYN from that range matches.
 - Every other SYN passes a DNAT to ports 1-65535. This changes the destination port only if conntrack still holds a
   closed connection with the same reply addresses and ports. The port then becomes 1 or the next free one. Otherwise NAT
   would change the client's source port after the socket lookup, and later packets could reach the wrong socket.

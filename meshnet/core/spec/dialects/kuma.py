@@ -2,6 +2,10 @@
 
 As in Kuma, ``includePorts`` overrides ``excludePorts`` for the same direction. Settings with no equivalent in a spec
 are rejected, and settings that do not affect interception are ignored.
+
+``redirect.outbound.includePorts`` also empties ``outbound.cidrs``, so that only those ports are intercepted. As in
+Kuma, ``excludePortsForIPs`` excludes all ports of its addresses. Inbound packets have no uid, so only the outbound
+``excludePortsForUIDs`` has a meaning.
 """
 
 from __future__ import annotations

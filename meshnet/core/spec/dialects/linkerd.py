@@ -2,6 +2,9 @@
 
 Linkerd never intercepts connections that the proxy opens, even those to the pod's own address. That is how the proxy
 reaches the application. The ``--subnets-to-ignore`` flag excludes inbound connections by their source address.
+
+An id of 0 or -1 counts as unset. ``--ipv6`` selects both families if it is true, IPv4 if it is false, and ``auto`` if
+it is omitted.
 """
 
 from __future__ import annotations
