@@ -40,6 +40,7 @@ from meshnet.core.reconciler.session import Session
 from meshnet.core.render.iptables import has_long_lists
 from meshnet.host import store
 from meshnet.host.combined_specs import CombinedSpecs
+from meshnet.host.probe_counts import surviving_probes
 from meshnet.host.store_format import Stored, StoredSpec
 from meshnet.host.unfinished import has_draft, intended_store
 from meshnet.host.usable_part import usable_part
@@ -188,8 +189,7 @@ class Update(Transaction):
 
     def check(self, installed: Plan, plan: Plan) -> None:
         self._installed = installed
-        if self._probe_packets and not reconcile(plan, Observed(installed)).empty:
-            self._probe_packets = {}  # changed rules count from zero
+        self._probe_packets = surviving_probes(self._probe_packets, installed, plan)
         problem = self._unaccounted(installed, plan)
         if problem and self._is_diff:
             self.session.warn(f"apply would refuse: {problem.message}")

@@ -119,5 +119,5 @@ def _find_obstacle(
     if result.blocked_by:
         return SkippedInterface("", f"the firewall stops its traffic first, in {result.blocked_by}", result.spec_field)
     if result.observed == "direct" and judge.is_unforwarded(flow):
-        return SkippedInterface("", f"IPv{flow.family} forwarding is off, so nothing is rejected", result.spec_field)
+        return SkippedInterface("", f"this host forwards no IPv{flow.family} to reject", result.spec_field)
     return None

@@ -95,9 +95,18 @@ def test_probes_are_not_counted(router, backend):
     assert counts() == real
     apply(router, backend)  # changes nothing
     assert counts() == real
-    sh(router.host, "nft flush ruleset" if backend == "nftables" else "iptables-legacy -t mangle -F")
+    sh(router.host, "ip rule del lookup 133")
+    apply(router, backend)  # changes no table
+    assert counts() == real
+    flush_mangle = "iptables-legacy -t mangle -F; ip6tables-legacy -t mangle -F"
+    sh(router.host, "nft flush ruleset" if backend == "nftables" else flush_mangle)
     apply(router, backend)
-    assert not read_store(router.host).probe_packets
+    after_repair = counts()
+    assert all(count in (0, before) for count, before in zip(after_repair, real, strict=True))
+    send()
+    assert counts() != after_repair
+    if backend == "nftables":
+        assert not read_store(router.host).probe_packets
 
 
 @pytest.mark.slow
