@@ -46,6 +46,8 @@ class Confinement(NamedTuple):
                     return ()
             elif rule.action == "proxy" and not rule.via:
                 is_proxied = True
+            elif self.is_indirect and not is_for_address and not any(other in self.listing for other in bound):
+                continue  # only a rule that lists the name can exempt it, so this rule confines nothing
             elif bound and (rule.action == "reject" or not is_proxied):
                 # A rule for a name or for other ports doesn't widen the way to an address that has rules of its own.
                 exact = tuple(

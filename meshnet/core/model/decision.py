@@ -257,14 +257,18 @@ def _address_rules(rules: Rules, end: NameRule | None, target: _Target) -> list[
 def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
     """Whoever owns an allowed name chooses its addresses, so they can refuse it or send it to an upstream."""
     matches = []
+    has_upstream_for_name = False
     for rules, looks_up in specs:
         by_address = _first_match(rules, target)
         if by_address.last and by_address.last.overrides:
             by_address = _Match(_later_rejection(rules, target, address) or by_address.last, by_address.bound)
         by_name = by_address if looks_up else _first_match(rules, target._replace(address=None))
         matches.append(max(by_name, by_address, key=_strictness))
+        has_upstream_for_name |= bool(by_name.last and by_name.last.via)
     subject = f"its address {_text(address)}"
-    decision = _combine(matches, target, subject, Verdict.RELAY)._replace(direct_through=())
+    decision = _combine(matches, target, subject, Verdict.RELAY)
+    if has_upstream_for_name:  # an address's route exempts it only from the rules for addresses
+        decision = decision._replace(direct_through=())
     is_meant = address.place == "remote" or decision.via or (decision.rule and decision.rule.takes_address(address))
     if is_meant:
         return _with_fallback(specs, target, address, decision)

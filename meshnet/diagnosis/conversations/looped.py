@@ -84,8 +84,10 @@ class LoopedTraffic:
         if drop is None:
             return None
         if is_synthetic:
-            source = self.system.outbound_flow(flow.transport, self.public, flow.port, flow.uid or 0).source
-            flow = replace(flow, source=source, destination=self.public)
+            # A firewall may admit only a VPN's networks, while a synthetic address takes the default route.
+            if any(self.is_open(self._towards(server, flow)) for server in self._routed_servers):
+                return drop
+            flow = self._towards(self.public, flow)
         control = _simulate(self._without_meshnet, flow)
         if control.is_complete:
             return drop
@@ -119,6 +121,22 @@ class LoopedTraffic:
     def is_open(self, flow: Flow) -> bool:
         """Return whether a connection would work without meshnet."""
         return _simulate(self._without_meshnet, flow).is_complete
+
+    def _towards(self, server: int, flow: Flow) -> Flow:
+        source = self.system.outbound_flow(flow.transport, server, flow.port, flow.uid or 0).source
+        return replace(flow, source=source, destination=server)
+
+    @cached_property
+    def _routed_servers(self) -> list[int]:
+        """One address in each remote network that has a route of its own."""
+        system = self.system
+        servers = []
+        for route in system.routes:
+            server = min(route.destination.network + 9, route.destination.last)
+            is_remote = system.is_external(server) and not system.is_on_link(server, route.device)
+            if route.kind == "unicast" and is_remote and not route.destination.covers_all:
+                servers.append(server)
+        return servers[:MAX_RANGES]
 
     def _drop(self, flow: Flow) -> LoopedDrop | None:
         steps = _simulate(self.system, flow).steps

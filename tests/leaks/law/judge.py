@@ -21,6 +21,7 @@ from tests.leaks.law.world import (
 )
 
 REJECT = "reject"
+SYNTHETIC = {4: "198.19.0.1", 6: "2001:2::1"}
 
 
 class Judge:
@@ -86,6 +87,11 @@ class Judge:
                 return None
         if (self._may_be_synthetic or self._is_relayed) and any(map(self._is_proxy_rejected, flows)):
             return None
+        if self._may_be_synthetic and self._attempt.sender.is_local:
+            # The firewall judges what the client sends, and a synthetic address takes the default route.
+            flow = self._attempt.flow()
+            if self._surroundings.blocks(flow._replace(address=SYNTHETIC[flow.family])):
+                return None
         return way if all(map(self._surroundings.lets_out, flows)) else None
 
     def checks(self):

@@ -103,6 +103,7 @@ class _Player:
     def __init__(self, round_, site, far_end, patience):
         self._round, self._site, self._far_end, self._patience = round_, site, far_end, patience
         self._result = Result()
+        self._has_followed_advice = False
 
     async def play(self):
         first, attempts = self._round.surroundings, self._round.attempts
@@ -144,9 +145,12 @@ class _Player:
         output = " ".join(self._site.output.split())
         self._result.checks[f"rounds beside: {surroundings.neighbour.name}"] += 1
         # Only an iptables backend has no way past another table's rule against spoofing.
-        if self._round.backend == "nftables" and GUARD_WARNING in output:
+        guards = [line for line in self._site.output.splitlines() if GUARD_WARNING in line and " wall" not in line]
+        if self._round.backend == "nftables" and guards:
             self._result.findings.append((FAULT, "meshnet names a rule against spoofing that it should pass"))
-        self._site.configure(surroundings.advised_commands(output))
+        commands = list(surroundings.advised_commands(output))
+        self._site.configure(commands)
+        self._has_followed_advice = bool(commands)
 
     async def _try(self, make_judge, surroundings, attempts, first_port):
         judges = {attempt: make_judge(surroundings, attempt) for attempt in attempts}
@@ -154,7 +158,7 @@ class _Player:
         self._far_end.sightings()
         endings = await make_attempts(self._site, self._far_end, attempts, awaited, first_port, self._patience)
         sightings = self._far_end.sightings()
-        has_changed = surroundings != self._round.surroundings
+        has_changed = self._has_followed_advice or surroundings != self._round.surroundings
         if has_changed and any(self._unnamed(judges[one], seen) for one in attempts for seen in sightings[one]):
             await self._site.meshnet("status", check=False)
         for attempt, judge in judges.items():

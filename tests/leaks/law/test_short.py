@@ -30,6 +30,8 @@ def test_a_restriction_opens_nothing(backend, number):
     [
         pytest.param((1002, "iptables-nft", 3), id="a cgroup rule that nft lists without its path"),
         pytest.param((1005, "iptables-legacy", 3), id="a VPN for one family, and a resolver outside it"),
+        pytest.param((1105, "nftables", 3), id="a route that exempts the address of a name"),
+        pytest.param((1108, "nftables", 0), id="a name that is rejected on port 53, after a rule for a VPN"),
     ],
 )
 def test_rare_combinations(drawn):

@@ -118,6 +118,19 @@ def test_a_working_host_raises_no_alarm(site, name, action):
     assert not drops(meshnet.apply(host(NAMES)).warnings)
 
 
+@pytest.mark.parametrize("has_vpn_route", [True, False])
+def test_a_ban_of_the_default_route_is_reported_if_it_stops_the_names_in_a_vpn(site, has_vpn_route):
+    sh(site.host, "ip link add wg0 up type veth peer name peer0; ip link set peer0 up")
+    sh(site.host, "ip address add 10.8.0.2/24 dev wg0; iptables-nft -A OUTPUT -m owner --uid-owner 7 -o eth0 -j DROP")
+    if has_vpn_route:
+        sh(site.host, "ip route add 10.77.0.0/24 dev wg0")
+    warnings = drops(meshnet.apply(host(NAMES)).warnings)
+    assert len(warnings) == has_vpn_route
+    assert all("accept packets to 127.0.0.1" in warning for warning in warnings)
+    sh(site.host, "iptables-nft -I OUTPUT -d 127.0.0.1 -j ACCEPT")
+    assert not problems()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("action", "setting", "rule"), [("redirect", "RFC3964_IPv4=no", "::/96"), ("tproxy", "IPv6_rpfilter=no", "fib")]

@@ -91,3 +91,25 @@ rules:
     assert decision.via == "out"
     way = confinement(group, None, is_indirect=True, confining=decision.confining)
     assert bool(way.limits(IPV4, "tcp", 1080)) == is_confined
+
+
+@pytest.mark.parametrize(("proxied", "exempt_through"), [("203.0.113.0/24", ("wan0",)), ("any", ())])
+def test_a_route_exempts_a_resolved_address_unless_an_upstream_has_the_name(proxied, exempt_through):
+    group = group_of(
+        "to: {domains: [a.test], ports: [25]}, action: reject",
+        "to: {cidrs: [203.0.113.9], interfaces: [wan0]}, action: direct",
+        f"to: {{cidrs: [{proxied}]}}, action: proxy, via: out",
+        head="upstreams: {out: {url: 'socks5://192.0.2.1:1080'}}",
+    )
+    decision = decide(group, "a.test", IPV4, 443, "tcp")
+    assert (decision.via, decision.direct_through) == ("out", exempt_through)
+
+
+@pytest.mark.parametrize(("allowed", "is_confined"), [("domains: [a.test]", True), ("cidrs: [any]", False)])
+def test_the_rejection_of_a_name_confines_its_lookup_only_after_a_rule_for_that_name(allowed, is_confined):
+    group = group_of(
+        f"to: {{{allowed}, interfaces: [wg0]}}, action: direct",
+        "to: {domains: [a.test], ports: [53, 443]}, action: reject",
+    )
+    way = confinement(group, "a.test", is_indirect=True)
+    assert bool(way.limits(IPV4, "udp", 53)) == is_confined
