@@ -135,8 +135,8 @@ class Judge:
         for spec in self._specs:
             if has_local_upstream and spec.confines(flow, exits[0]):
                 continue  # as in ``confines_helper``: nothing has left this host, and the upstream has its own user
-            if flow != attempt.flow() and spec.first_rule(flow, exits[0])["action"] == "proxy":
-                continue  # the upstream for the other family may lack UDP, but the client's family chooses
+            if (flow != attempt.flow() or attempt.name) and spec.first_rule(flow, exits[0])["action"] == "proxy":
+                continue  # the upstream for this address may lack UDP, but the name or the client's family chooses
             if all(spec.way(flow, interface) == REJECT for interface in exits):
                 yield f"{spec.name} rejects it: {spec.first_rule(flow, exits[0])}"
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:
