@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import groupby
 
 from meshnet.lab.diagram.packets import UDP, Segment, parse_frames
 from meshnet.lab.testbed.capture import Frame
@@ -28,6 +29,8 @@ ARROWS_AFTER_GAP = 4
 INBOUND_PORTS = range(15006, 15010)
 OUTBOUND_PORT = 15001
 DNS_PORT = 15053
+MIN_LOOP_CONNECTIONS = 20
+"""No step opens this many outbound connections in a row by itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +121,7 @@ class _ArrowBuilder:
             (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
         self._intercepts_outbound = any(segment.destination_port in (OUTBOUND_PORT, DNS_PORT) for segment in segments)
+        self._looped_senders = _looped_senders(segments)
 
     def arrows(self) -> list[Arrow]:
         """Return one arrow per packet worth drawing, with TCP retransmissions labelled."""
@@ -205,6 +209,8 @@ class _ArrowBuilder:
             if not syn.frame.is_outgoing:
                 return CLIENT
             return SIDECAR if self._intercepts_outbound else APPLICATION
+        if (syn.source, syn.source_port) in self._looped_senders:
+            return SIDECAR
         if syn.destination_port == OUTBOUND_PORT or not self._traits.has_sidecar:
             return APPLICATION
         # Both the sidecar and the application send on lo, so tell them apart by source address.
@@ -230,6 +236,20 @@ class _ArrowBuilder:
             for other in earlier_syns
             if other is not syn and other.destination_port != OUTBOUND_PORT
         )
+
+
+def _looped_senders(segments: list[Segment]) -> set[tuple[str, int]]:
+    """Return the sources of the sidecar's own connections that come back to its outbound listener.
+
+    They have the application's address, so only their number shows them: a long series without any onward connection.
+    """
+    syns = [segment for segment in segments if segment.kind == "SYN"]
+    looped: set[tuple[str, int]] = set()
+    for port, series in groupby(syns, key=lambda syn: syn.destination_port):
+        senders = list(dict.fromkeys((syn.source, syn.source_port) for syn in series))
+        if port == OUTBOUND_PORT and len(senders) >= MIN_LOOP_CONNECTIONS:
+            looped.update(senders[1:])
+    return looped
 
 
 def _format_endpoint(host: str, port: int) -> str:

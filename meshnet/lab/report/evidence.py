@@ -18,6 +18,8 @@ def format_packets(record: dict[str, Any]) -> list[str]:
     """Return the packets of one run's diagram as lines of text."""
     lines: list[str] = []
     names = lane_names(record)
+    if any((arrow["kind"], arrow["to"]) == ("SYN", CLIENT) for arrow in record["arrows"]):
+        names[CLIENT] = "outside"  # that lane has a server too
     if record["arrows"]:
         width = max(5, *(len(arrow["interface"]) for arrow in record["arrows"]))
         lines.append(f"packets ({record['packets']} captured):")

@@ -73,7 +73,7 @@ def differences(result: ScenarioResult) -> list[tuple[str, ...]]:
 
 
 def format_summary(results: Sequence[ScenarioResult]) -> str:
-    """Return a table of results per scenario, followed by the evidence for each failed run."""
+    """Return a table of results per scenario, followed by the evidence for each kind of failure."""
     counts = [
         (
             result.scenario.name,
@@ -88,15 +88,28 @@ def format_summary(results: Sequence[ScenarioResult]) -> str:
     if mismatches:
         parts.append(table(("scenario", "run", "step", "expected", "predicted", "measured"), mismatches))
         for result in results:
-            for record in result.records:
-                if not (record["ok"] or result.missing):
-                    lines = [*record["error"].splitlines(), *format_evidence(record)]
-                    heading = f"{result.scenario.name}, {record['name']}:"
-                    parts.append("\n  ".join([heading, *lines]))
+            if not result.missing:
+                parts += _failures(result)
     total = f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"
     if predicted_count := sum(bool(result.missing) for result in results):
         total += f" ({predicted_count} only predicted)"
     return "\n\n".join([*parts, total])
+
+
+def _failures(result: ScenarioResult) -> list[str]:
+    """Return the evidence of the failed runs. Of those that fail in the same steps, only the first is shown."""
+    alike: dict[tuple[str, ...], list[dict[str, Any]]] = {}
+    for record in result.records:
+        if not record["ok"]:
+            failed_steps = [step for step in record["expected"] if not is_as_expected(record, step)]
+            alike.setdefault((record["error"], *failed_steps), []).append(record)
+    parts = []
+    for first, *others in alike.values():
+        lines = [f"{result.scenario.name}, {first['name']}:", *first["error"].splitlines(), *format_evidence(first)]
+        if others:
+            lines.append(f"(runs that fail in the same steps: {len(others)} more. --report DIR saves their evidence)")
+        parts.append("\n  ".join(lines))
+    return parts
 
 
 def _prediction_notice(results: Sequence[ScenarioResult]) -> list[str]:

@@ -173,3 +173,13 @@ def test_a_sidecar_that_keeps_the_client_port_is_not_drawn_as_a_loop() -> None:
     ]
     arrow = build_arrows(frames, TRAITS)[0][2]
     assert (arrow.source, arrow.target, arrow.problem) == ("sidecar", "application", "")
+
+
+def test_only_the_first_connection_of_an_outbound_loop_is_the_applications():
+    def senders(count):
+        frames = [packet(n, "lo", (POD, 4000 + n), ("127.0.0.1", 15001), SYN) for n in range(count)]
+        arrows, _ = build_arrows(frames, TRAITS)
+        return [arrow.source for arrow in arrows]
+
+    assert senders(2) == ["application"] * 2
+    assert senders(25) == ["application", *["sidecar"] * 24]

@@ -2,7 +2,14 @@ from __future__ import annotations
 
 import json
 
-from meshnet.lab.report.files import differences, format_details, format_evidence, report_data, write_report
+from meshnet.lab.report.files import (
+    differences,
+    format_details,
+    format_evidence,
+    format_summary,
+    report_data,
+    write_report,
+)
 from tests.unit.lab.recorded_runs import record, scenario_result
 
 GOOD, BAD = record("nft ipv4"), record("nft ipv6", "127.0.0.6")
@@ -82,3 +89,14 @@ def test_write_report(tmp_path):
         write_report([scenario_result("one", GOOD)], directory)
     assert json.loads((directory / "report.json").read_text())["ok"] is True
     assert {path.name for path in directory.iterdir()} == {"index.html", "report.json", "report.txt"}
+
+
+def test_the_summary_shows_one_run_of_those_that_fail_alike():
+    text = format_summary([scenario_result("one", GOOD, BAD, record("legacy ipv6", "127.0.0.6"), LOST)])
+    assert [line for line in text.splitlines() if line.startswith("one, ")] == ["one, nft ipv6:", "one, legacy ipv4:"]
+    assert "1 more" in text
+
+
+def test_a_server_outside_the_pod_is_not_called_the_client():
+    lines = format_evidence(record("x", arrows=[ARROW | {"kind": "SYN", "from": "sidecar", "to": "client"}], omitted=0))
+    assert "sidecar > outside" in lines[1]
