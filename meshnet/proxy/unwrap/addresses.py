@@ -83,7 +83,7 @@ class Addresses:
         if client.scope:
             return ", because that address is link-local"
         if self._reachability.has_default_route(family):
-            return f"; add an IPv{family} address with --to"
+            return f"; add an IPv{family} address with --to, or to `to` in a spec"
         return f"; to keep such addresses, give its network IPv{family}, and let it listen on an IPv{family} --to"
 
 
