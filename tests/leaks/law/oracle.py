@@ -83,6 +83,9 @@ class SenderRules:
         rules = [rule for rule in matching if rule["action"] != "proxy"]
         if matching and matching[0]["action"] == "proxy":  # no other program gets the flow, so it can't end the search
             rules = [rule for rule in rules if rule["action"] not in DIVERTING]
+            rules = list(
+                itertools.dropwhile(lambda rule: rule["action"] == "reject", rules)
+            )  # the proxy rule hides them
         first = next((rule for rule in rules if _takes_exit(rule, interface)), NO_RULE)
         return first["action"] == "reject" and first is not rules[0]
 
