@@ -184,9 +184,15 @@ class Backend:
     """Replies that go to a front proxy on another host. ``mark`` routes them.
 
     It also remembers the connections that came from the proxy, unless the spec ``uses_label`` for that.
+    ``is_beside_tproxy``: a transparent proxy answers other hosts from any port, so a port doesn't identify the replies.
     """
 
     routing: Routing
     mark: Mark
     families: tuple[Family, ...]
     uses_label: bool = False
+    is_beside_tproxy: bool = False
+
+    @property
+    def routes_by_mark(self) -> bool:
+        return bool(self.routing.reply_macs) or self.is_beside_tproxy

@@ -33,6 +33,7 @@ RULE_REASONS = {
     "have the client's address, and conntrack would otherwise confuse them with the client's.",
     "*.clash.*": "Port clash: let a client connect from a port that the proxy already uses with that client's address.",
     "*.backend.reply": "Mark the replies to the front proxy's connections, so that they are routed back through it.",
+    "*.input.backend.*": "Remember the connections to this host's own servers on routing.replyPorts.",
     "*.backend.*": "Remember the connections that arrive from the front proxy's MAC address (routing.replyMacs).",
     "*.reply-link.*.reply": "Mark the replies, so that they leave by the interface that the client arrived on.",
     "*.reply-link.*.udp-stale": "Drop these datagrams if the default route's address is no longer this host's.",

@@ -144,7 +144,7 @@ def check_backend_routes(intent: Intent, families: tuple[Family, ...], *, has_dr
     if intent.backend is None:
         return ()
     routing = intent.backend.routing
-    mark = intent.backend.mark.number if routing.reply_macs else 0
+    mark = intent.backend.mark.number if intent.backend.routes_by_mark else 0
     results = []
     for proxy in routing.reply_via:
         if proxy.family not in families:

@@ -1,9 +1,11 @@
 """Real front proxies pass on the client's address with routing.returnPath, and backends answer through them."""
 
+import socket
 from dataclasses import replace
 
 import pytest
 
+import meshnet
 from meshnet.core.kernel import links
 from meshnet.lab.runs import testbed as lab
 from meshnet.lab.runs.host_roles import add_masquerade
@@ -13,6 +15,7 @@ from meshnet.lab.testbed.topology import ADDRESSES, POD_MAC, Layout
 from tests.combinations import sample
 from tests.netns.rigging.hosts import BACKENDS, check_step, lab_run
 from tests.netns.rigging.shell import run
+from tests.netns.rigging.specs import host as host_spec
 from tests.netns.rigging.specs import spec
 
 LAYOUT = Layout("node", backend=True)
@@ -124,6 +127,25 @@ def test_backend_in_a_container_with_a_published_port(backend):
         with start_application(container):
             check_step(testbed, VIA_PROXY)
             check_step(testbed, DIRECT)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("haproxy")
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_backend_that_intercepts_the_same_port_for_its_containers(backend):
+    rule = "{from: {interfaces: [docker0]}, action: tproxy, port: 12345}"
+    both = host_spec(f"routing: {{{VIA}}}\nproxy: {{marks: [255]}}\nrules: [{rule}]")
+    with front_proxy("haproxy", "replyVia", backend, backend_spec=both) as testbed:
+        network, host = testbed.topology, testbed.topology["backend"]
+        container = network.add_host()
+        network.add_bridge(host, "docker0", ADDRESSES["guest-gateway"], {"veth0": (container, ADDRESSES["guest"])})
+        check_step(testbed, VIA_PROXY)
+        with host.entered(), socket.create_server(("::", 12345), family=socket.AF_INET6, dualstack_ipv6=True) as proxy:
+            proxy.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+            assert meshnet.verify(both).ok
+            for server in ADDRESSES["remote"].values():
+                with container.entered():
+                    socket.create_connection((server, 8080), timeout=10).close()
 
 
 @pytest.mark.long

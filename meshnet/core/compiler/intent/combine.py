@@ -31,8 +31,11 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
     _require_separate_ports(lists[: len(hosts)])
     paths = list(map(host_return_path, hosts, lists))
     mark = Mark(BACKEND_MARK, MARK_MASK)
+    has_tproxy = _has_tproxy_for_other_hosts(lists)
     backends = [
-        Backend(host.routing, mark, facts.families, uses_label=True) for host in hosts if host.routing.reply_via
+        Backend(host.routing, mark, facts.families, uses_label=True, is_beside_tproxy=has_tproxy)
+        for host in hosts
+        if host.routing.reply_via
     ]
     names = [host.name for host in hosts]
     sidecar = NO_SIDECAR
@@ -64,6 +67,11 @@ def policy_of(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[H
     if spec and (hosts or spec.selects_like_a_host):
         interception = outbound_captures(spec, families)
     return Policy(hosts, interception, facts)
+
+
+def _has_tproxy_for_other_hosts(lists: Sequence[CaptureList]) -> bool:
+    captures = (capture for spec in lists for capture in spec.captures)
+    return any(capture.action == "tproxy" and capture.selector.direction == "in" for capture in captures)
 
 
 def _require_separate_ports(lists: Sequence[CaptureList]) -> None:

@@ -1,6 +1,6 @@
 """On a backend, route replies through the front proxy (``routing.replyVia``) instead of straight to the client."""
 
-from meshnet.core.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
+from meshnet.core.compiler.draft import INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
 from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.ranges import merge_ranges
@@ -29,7 +29,7 @@ def route_replies(draft: Draft) -> None:
         draft.local_routes.append(
             Route(default, routing.reply_table, kind="unicast", device=devices.get(proxy, ""), gateway=proxy.address)
         )
-        if routing.reply_macs:
+        if backend.routes_by_mark:
             draft.policy_rules.append(PolicyRule(family, mark, routing.reply_table, priority))
             continue
         draft.policy_rules += (
@@ -40,6 +40,26 @@ def route_replies(draft: Draft) -> None:
         _label_connections_from_proxy(draft, routing, mark)
     elif routing.reply_macs:
         _mark_connections_from_proxy(draft, routing, mark)
+    elif backend.is_beside_tproxy:
+        _label_connections_to_own_servers(draft, routing, mark)
+
+
+def _label_connections_to_own_servers(draft: Draft, routing: Routing, mark: Mark) -> None:
+    """Any packet sets the label, so that open connections keep their route when a TPROXY rule is added."""
+    from meshnet.core.compiler.passes.late_marks import mark_replies
+    from meshnet.core.model.labels import FROM_FRONT_PROXY
+    from meshnet.core.rules.extensions.addrtype import AddressType
+    from meshnet.core.rules.extensions.connlabel import SetLabel
+    from meshnet.core.rules.extensions.interfaces import Interface
+
+    origin = "routing.replyPorts"
+    from_other_host = Interface("in", ("lo",), negated=True)
+    to_this_host = AddressType("destination", ("LOCAL",))
+    for name, transport in TRANSPORTS.items():
+        ports = destination_ports(routing.reply_ports)
+        matches: list[Match] = [from_other_host, transport, ports, to_this_host, in_direction("ORIGINAL")]
+        draft.add(("mangle", INPUT_CHAIN), f"input.backend.{name}", matches, SetLabel(FROM_FRONT_PROXY), origin)
+    mark_replies(draft, "backend", FROM_FRONT_PROXY, mark, mark, origin)
 
 
 def _label_connections_from_proxy(draft: Draft, routing: Routing, mark: Mark) -> None:
