@@ -143,7 +143,8 @@ class Judge:
             yield "a spec confines the sender"
         ways = {way for one in (flow, attempt.flow()) for interface in exits for way in self._ways(one, interface)}
         if has_local_upstream:
-            confining = [spec for spec in self._specs if spec.confines(flow, exits[0])]
+            others = [spec for spec in self._specs if spec.first_rule(flow, exits[0])["action"] != "proxy"]
+            confining = [spec for spec in others if spec.confines(flow, exits[0])]
             ways.update(self._ways(flow, exits[0], ignored=confining))
         if is_by_address:  # the client's family chooses the upstream, which may get an address of the other one
             ways.update(*(spec.ways(attempt.flow(), self._exit_of(flow)) & set(UPSTREAMS) for spec in self._specs))
