@@ -10,6 +10,7 @@ from meshnet.core.model.hostname import join_host_port
 from meshnet.core.model.text import printable
 from meshnet.proxy.connection_log import ConnectionRecord, RecordWriter
 from meshnet.proxy.events.terminal import Advise, Terminal, describe_destination
+from meshnet.sandbox.notices import flush_notices, print_notice
 
 SHUTDOWN_ERROR = "the proxy shut down"
 """The error that ``proxy/tcp/open_connections.py`` records for connections that are still open at shutdown."""
@@ -99,6 +100,7 @@ class Journal:
         if self._lost:
             print_notice(f"warning: lost {self._lost:,} events, because refused packets came too fast")
         if self._show_summary:
+            flush_notices()
             print("\n".join(format_summary(self._totals)), file=sys.stderr)
         elif self._terminal.total > 1:
             self._terminal.print_summary()
@@ -136,8 +138,3 @@ def format_size(size: int) -> str:
         if scaled_size < 1000 or unit == "TB":
             break
     return f"{scaled_size:.1f} {unit}"
-
-
-def print_notice(line: str) -> None:
-    """Print a message to stderr, prefixed with ``meshnet:`` to distinguish it from the command's output."""
-    print(f"meshnet: {line}", file=sys.stderr, flush=True)

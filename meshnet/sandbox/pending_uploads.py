@@ -12,7 +12,6 @@ process has a connection open, the whole wait is limited to 30 seconds.
 """
 
 import asyncio
-import contextlib
 import socket
 import struct
 import time
@@ -27,7 +26,8 @@ from meshnet.core.model.hostname import join_host_port
 from meshnet.proxy.tcp import bridge, tcp_socket
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.server import Proxy
-from meshnet.sandbox.journal import UNDELIVERED_ERROR, format_size, print_notice
+from meshnet.sandbox.journal import UNDELIVERED_ERROR, format_size
+from meshnet.sandbox.notices import print_notice
 
 STALL_SECONDS = 30.0
 CONNECT_SECONDS = 5.0
@@ -98,7 +98,7 @@ class Drain:
         for connection, size in self._uploads.items():
             # A few bytes, such as a TLS close_notify, are often left when a server closes.
             if connection.error is not None and size > bridge.CHUNK_BYTES:
-                _notice(f"the upload to {_target(connection)} failed after the command exited: {connection.error}")
+                print_notice(f"the upload to {_target(connection)} failed after the command exited: {connection.error}")
         tables = [self._list_sockets(netlink) for netlink in self._netlinks]
         sockets = tables[0] | tables[-1]
         sizes = {connection: self._bytes_left(connection, sockets) for connection in self._proxy.connections()}
@@ -159,7 +159,7 @@ class Drain:
         if size := sum(self._uploads.values()) + bridge.queued_bytes():
             targets = sorted(set(map(_target, self._uploads))) or ["the proxy"]
             target = targets[0] if len(targets) == 1 else f"{len(targets)} hosts"
-            _notice(f"the command has exited; still sending {format_size(size)} to {target} (Ctrl-C to give up)")
+            print_notice(f"the command has exited; still sending {format_size(size)} to {target} (Ctrl-C to give up)")
 
     def _give_up(self, reason: str) -> None:
         # After the client's EOF, the kernel delivers the rest by itself, unless it has to cross a bridge.
@@ -171,17 +171,12 @@ class Drain:
         for connection in unfinished:
             self._reset(connection, f"{UNDELIVERED_ERROR}: {reason}")
         if not unfinished and (bridge.queued_bytes() or not self._uploads):
-            _notice(f"{UNDELIVERED_ERROR} to the proxy: {reason}")
+            print_notice(f"{UNDELIVERED_ERROR} to the proxy: {reason}")
 
     def _reset(self, connection: Connection, reason: str) -> None:
-        _notice(f"reset the connection to {_target(connection)}: {reason}")
+        print_notice(f"reset the connection to {_target(connection)}: {reason}")
         self._proxy.abort(connection, reason)
 
 
 def _target(connection: Connection) -> str:
     return join_host_port(connection.host or connection.destination.host, connection.destination.port)
-
-
-def _notice(line: str) -> None:
-    with contextlib.suppress(OSError):  # a closed stderr must not end the uploads
-        print_notice(line)

@@ -21,12 +21,13 @@ from meshnet.proxy.events.advice import FlagAdvice
 from meshnet.proxy.policy.access import AccessRules, Rule, build_access_rules, parse_rules
 from meshnet.proxy.policy.file import PolicyFile
 from meshnet.proxy.policy.rule_warnings import DNS_PORT, rule_warnings
-from meshnet.sandbox.journal import Journal, print_notice
+from meshnet.sandbox.journal import Journal
 from meshnet.sandbox.launch import trust
 from meshnet.sandbox.launch.enter import Sandbox
 from meshnet.sandbox.launch.isolation import can_map_other_users
 from meshnet.sandbox.launch.rules import RESERVED_PORTS
 from meshnet.sandbox.launch.supervisor import Serve, run_command
+from meshnet.sandbox.notices import flush_notices, print_notice
 
 if TYPE_CHECKING:
     from meshnet.proxy.events.learning import LearnedPolicy
@@ -104,6 +105,7 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
     finally:
         journal.finish()
         is_saved = learned is None or learned.finish()
+        flush_notices()
     if options.strict and journal.has_refusals and exit_code == 0:
         return EXIT_NEGATIVE  # status 1: the command succeeded, but it tried to reach a forbidden host
     if (journal.has_lost_data or not is_saved) and exit_code == 0:

@@ -19,7 +19,7 @@ from meshnet.core.kernel.process.run import SignalsBlocked
 from meshnet.core.model import errors
 from meshnet.core.model.errors import MeshnetError, SandboxInterrupted, describe_error
 from meshnet.proxy.runtime.privilege import CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE, drop_privileges, set_subreaper
-from meshnet.sandbox.journal import MAX_LISTED, print_notice
+from meshnet.sandbox.journal import MAX_LISTED
 from meshnet.sandbox.launch import isolation, transparent
 from meshnet.sandbox.launch.enter import (
     MAX_SOCKETS,
@@ -31,6 +31,7 @@ from meshnet.sandbox.launch.enter import (
     finish_setup,
 )
 from meshnet.sandbox.launch.error_json import error_from_json, error_to_json
+from meshnet.sandbox.notices import print_notice
 
 Sockets = dict[str, list[socket.socket]]
 """The sandbox's sockets, keyed by label: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""

@@ -22,7 +22,7 @@ from meshnet.core.model.ports import PortRange
 from meshnet.core.model.spec import Inbound, Spec, port
 from meshnet.core.model.value import replace
 from meshnet.proxy.runtime.privilege import die_with_parent
-from meshnet.sandbox.journal import print_notice
+from meshnet.sandbox.notices import print_notice
 
 START_TIMEOUT_SECONDS = 60.0
 CA_TIMEOUT_SECONDS = 10.0
