@@ -11,9 +11,23 @@ from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES, NamespaceLock, acquire_lock
 from meshnet.core.model.errors import BusyError, MeshnetError
 
+_held_fds: set[int] = set()
+
+
+def _release_in_child() -> None:
+    """Give up the locks, so that a child that outlives a killed supervisor doesn't keep the next one from starting."""
+    for fd in _held_fds:
+        null = os.open(os.devnull, os.O_RDONLY)
+        os.dup2(null, fd, inheritable=False)  # a file object still refers to the number
+        os.close(null)
+    _held_fds.clear()
+
+
+os.register_at_fork(after_in_child=_release_in_child)
+
 
 def only_watcher(namespace: Namespace) -> contextlib.AbstractContextManager[int]:
-    """Yield the lock's descriptor, which a forked child must close. Raises BusyError if there is another watcher."""
+    """Hold the right to watch a namespace. Raises BusyError if there is another watcher."""
     return _held(
         Path(LOCK_DIRECTORIES[0], f"watch.{namespace.device}.{namespace.inode}"),
         lambda pid: BusyError(
@@ -76,8 +90,10 @@ def _held(path: Path, busy_error: Callable[[str], BusyError]) -> Iterator[int]:
             file.truncate()
             with contextlib.suppress(OSError):  # a full disk
                 file.write(str(os.getpid()).encode())
+            _held_fds.add(file.fileno())
             try:
                 yield file.fileno()
             finally:
+                _held_fds.discard(file.fileno())
                 path.unlink(missing_ok=True)
             return

@@ -174,7 +174,7 @@ class Watcher(Task):
         self._finish_if_gone()
         if self.is_finished:
             return
-        self._runner.private_fds = [self._stack.enter_context(only_watcher(self._namespace))]
+        self._stack.enter_context(only_watcher(self._namespace))
         self._standby_due = math.inf
         with self._namespace.entered():
             self._nft_events = self._stack.enter_context(contextlib.closing(events.subscribe_to_nftables()))
