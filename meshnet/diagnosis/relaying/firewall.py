@@ -20,8 +20,10 @@ from meshnet.core.rules.compound import AnyOf
 from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.owner import Owner
+from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.extensions.unknown import HiddenMatch
+from meshnet.core.rules.extensions.verdicts import Drop
 from meshnet.core.rules.packet import PROTOCOL_NUMBERS
 from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table
 from meshnet.core.rules.stops import Stop
@@ -301,8 +303,13 @@ def _foreign_part(table: Table) -> Table:
         rules = (
             () if is_left_out else tuple(rule for rule in chain.rules if not (is_own(rule) or has_target(rule, Tproxy)))
         )
-        chains.append(replace(chain, rules=tuple(map(_senders_first, rules))))
+        chains.append(replace(chain, rules=tuple(_senders_first(_as_drop(rule)) for rule in rules)))
     return Table(table.name, tuple(chains))
+
+
+def _as_drop(rule: Rule) -> Rule:
+    """Let a rejection drop, so that two chains of equal priority agree if both stop a packet."""
+    return replace(rule, target=Drop()) if isinstance(rule.target, Reject) else rule
 
 
 def _senders_first(rule: Rule) -> Rule:

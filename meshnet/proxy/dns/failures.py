@@ -29,3 +29,9 @@ class NoResolver(LookupFailed):
 
 class UpstreamDown(LookupFailed):
     """The upstream itself can't be used, for lookups or for anything else."""
+
+
+def is_blocked_here(error: BaseException) -> bool:
+    """Return whether a lookup has failed because this host's rules stopped the query."""
+    cause = error.__cause__
+    return cause is not None and (isinstance(cause, PermissionError) or is_blocked_here(cause))

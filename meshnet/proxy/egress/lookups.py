@@ -5,7 +5,6 @@ Queries and connections reach different workers. Notes in the table of names tel
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 from functools import partial
@@ -19,7 +18,7 @@ from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns import choice
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.choice import Asker
-from meshnet.proxy.dns.failures import NoResolver, NotCarried, UpstreamDown
+from meshnet.proxy.dns.failures import LookupFailed, NoResolver, NotCarried, UpstreamDown, is_blocked_here
 from meshnet.proxy.dns.fake_addresses import FAKE_UPSTREAM, FakeAnswers, real_addresses
 from meshnet.proxy.dns.holders import holder_of
 from meshnet.proxy.dns.host_files import host_files
@@ -182,18 +181,26 @@ class Lookups(Site):
         if way is OWN_WAY or name in host_files().hosts:
             return await self.direct.resolve(name, way, route.client.host)
         other_family: tuple[str, ...] = ()
+        failure: LookupFailed = NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
         for asker in sorted(self._likely_askers(route, name, way), key=partial(_is_cut_off, way)):
-            with contextlib.suppress(NoResolver):
+            try:
                 source = choice.direct_source(asker, way)
                 addresses = await self.direct.resolve(name, way, asker.client, source)
-                usable = self._credible(route, source.servers[0], source.transport, addresses)
-                has_own_family = any((":" in address) == (route.destination.family == 6) for address in usable)
-                if has_own_family or (usable and usable == addresses):
-                    return usable
-                other_family = other_family or usable  # a trusted resolver may still confirm the rest
+            except NoResolver:
+                continue
+            except LookupFailed as error:
+                if not is_blocked_here(error):
+                    raise
+                failure = error  # the client then has the name from another resolver
+                continue
+            usable = self._credible(route, source.servers[0], source.transport, addresses)
+            has_own_family = any((":" in address) == (route.destination.family == 6) for address in usable)
+            if has_own_family or (usable and usable == addresses):
+                return usable
+            other_family = other_family or usable  # a trusted resolver may still confirm the rest
         if other_family:
             return other_family
-        raise NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
+        raise failure
 
     async def _ask_upstream(self, route: Route, name: str, way: WayOut, upstream: Upstream) -> tuple[str, ...]:
         problem = NO_RESOLVER

@@ -179,7 +179,8 @@ class Judge:
         flows = [self._attempt.lookup]
         if self._answering:
             flows += [flows[0]._replace(address=HOST_RESOLVER[4], transport=one) for one in TRANSPORTS]
-            if any(map(self._is_proxy_rejected, flows)):
+            by_udp = flows[0]._replace(transport="udp")  # the proxy prefers that, however the client has asked
+            if any(map(self._is_proxy_rejected, (*flows, by_udp))):
                 return False
         others = [spec for spec in self._specs if spec not in self._answering]
         is_left_alone = all(spec.way(flow, self._exit_of(flow)) == DIRECT for spec in others for flow in flows)

@@ -103,7 +103,8 @@ class SenderRules:
                     return False
                 is_bound = True
             elif is_for_address and _takes_service(rule, flow) and rule["action"] in ("direct", "reject"):
-                return is_bound and rule["action"] == "reject"
+                if is_bound or rule["action"] == "direct":  # an earlier rejection doesn't stop the proxy, so look on
+                    return rule["action"] == "reject"
         return False
 
     def _matching(self, flow, knows_address):

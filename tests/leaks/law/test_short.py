@@ -31,6 +31,8 @@ def test_a_restriction_opens_nothing(backend, number):
         pytest.param((1002, "iptables-nft", 3), id="a cgroup rule that nft lists without its path"),
         pytest.param((1005, "iptables-legacy", 3), id="a VPN for one family, and a resolver outside it"),
         pytest.param((1105, "nftables", 3), id="a route that exempts the address of a name"),
+        pytest.param((1132, "libiptc", 1), id="a rejection and a drop in chains of equal priority"),
+        pytest.param((1134, "libiptc", 1), id="a client's last resolver is closed to the proxy"),
         pytest.param((1108, "nftables", 0), id="a name that is rejected on port 53, after a rule for a VPN"),
     ],
 )
