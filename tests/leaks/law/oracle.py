@@ -102,9 +102,11 @@ class SenderRules:
                 if _takes_exit(rule, interface):
                     return False
                 is_bound = True
-            elif is_for_address and _takes_service(rule, flow) and rule["action"] in ("direct", "reject"):
-                if is_bound or rule["action"] == "direct":  # an earlier rejection doesn't stop the proxy, so look on
-                    return rule["action"] == "reject"
+            elif is_for_address and _takes_service(rule, flow):
+                if rule["action"] == "direct":
+                    return False
+                if is_bound and rule["action"] == "reject":  # an earlier rejection doesn't stop the proxy
+                    return True
         return False
 
     def _matching(self, flow, knows_address):
