@@ -50,9 +50,10 @@ class RoutingRule(NamedTuple):
         else:
             selector = f"iif {sender.interface}" if self.key == "iif" else f"from {sender.addresses[family]}"
         selector += f" to {self.site.cidrs[family == 6]}" if self.site else ""
-        yield f"ip -{family} rule add pref 20000 {selector} table {VPN_TABLE}"
+        priority = 20000 if self.site else 20001  # at one priority, the kernel takes the wider rule for a duplicate
+        yield f"ip -{family} rule add pref {priority} {selector} table {VPN_TABLE}"
         if self.is_strict:
-            yield f"ip -{family} rule add pref 20001 {selector} unreachable"
+            yield f"ip -{family} rule add pref {priority + 2} {selector} unreachable"
 
 
 class Block(NamedTuple):
