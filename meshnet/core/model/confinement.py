@@ -31,11 +31,12 @@ class Confinement(NamedTuple):
         """A ``proxy`` rule doesn't end the search, so the proxy is confined wherever that rule stands."""
         bound: Rules = ()
         is_proxied = self.is_indirect
+        listing = self.listing
         for rule in rules:
             is_confining = rule in self.confining and address.place == "remote"
             is_for_address = is_confining or rule.takes_address(address)
             is_for_port = is_confining or rule.takes_port(transport, port)
-            if not (is_for_address or (rule in self.listing and address.place == "remote")):
+            if not (is_for_address or (rule in listing and address.place == "remote")):
                 continue
             if rule.interfaces:
                 bound += (rule,) if is_for_port or self.is_indirect else ()
@@ -44,6 +45,8 @@ class Confinement(NamedTuple):
             elif rule.action == "direct":
                 if is_for_address or not self.is_indirect:
                     return ()
+                if rule.takes_every_port:  # later rules for the name never match, so they confine nothing
+                    listing = ()
             elif rule.action == "proxy" and not rule.via:
                 is_proxied = True
             elif self.is_indirect and not is_for_address and not any(other in self.listing for other in bound):

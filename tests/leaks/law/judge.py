@@ -129,6 +129,8 @@ class Judge:
         exits = [self._exit_of(flow)]
         if sighting.way in UPSTREAMS and attempt.name:  # a name has no route of its own, so the default one counts too
             exits.append(self._exit_of(flow._replace(address=HOST_RESOLVER[flow.family])))
+        if sighting.way == "forward":  # it is routed by its new address
+            exits = [sighting.interface]
         has_local_upstream = sighting.way in UPSTREAMS and UPSTREAMS[sighting.way].is_local
         if sighting.way in UPSTREAMS and not has_local_upstream:  # `to.interfaces` is about where packets leave
             exits.append(sighting.interface)

@@ -113,3 +113,14 @@ def test_the_rejection_of_a_name_confines_its_lookup_only_after_a_rule_for_that_
     )
     way = confinement(group, "a.test", is_indirect=True)
     assert bool(way.limits(IPV4, "udp", 53)) == is_confined
+
+
+@pytest.mark.parametrize(("later", "is_confined"), [("domains: [a.test]", False), ("cidrs: [any]", True)])
+def test_the_lookup_of_an_exempt_name_is_confined_only_by_rules_for_its_resolver(later, is_confined):
+    group = group_of(
+        "to: {domains: ['*.test']}, action: direct",
+        f"to: {{{later}, interfaces: [wg0]}}, action: direct",
+        f"to: {{{later}}}, action: reject",
+    )
+    way = confinement(group, "a.test", is_indirect=True)
+    assert bool(way.limits(IPV4, "udp", 53)) == is_confined
