@@ -27,6 +27,7 @@ from tests.leaks.law.world import (
 from tests.netns.rigging.neighbours import NEIGHBOURS, TABLES, VALID_MARK, Neighbour
 
 VPN_TABLE = 42
+RULE_PRIORITIES = range(20000, 20004)
 TUNNELLED = {"wg-quick": ["0.0.0.0/0", "::/0"], "tailscale": SITES[2].cidrs, "tailscale-nftables": SITES[2].cidrs}
 GUARD_WARNING = "stops the intercepted connections"
 
@@ -50,7 +51,8 @@ class RoutingRule(NamedTuple):
         else:
             selector = f"iif {sender.interface}" if self.key == "iif" else f"from {sender.addresses[family]}"
         selector += f" to {self.site.cidrs[family == 6]}" if self.site else ""
-        priority = 20000 if self.site else 20001  # at one priority, the kernel takes the wider rule for a duplicate
+        # At one priority, the kernel takes the wider rule for a duplicate.
+        priority = RULE_PRIORITIES[0 if self.site else 1]
         yield f"ip -{family} rule add pref {priority} {selector} table {VPN_TABLE}"
         if self.is_strict:
             yield f"ip -{family} rule add pref {priority + 2} {selector} unreachable"

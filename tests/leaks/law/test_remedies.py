@@ -18,18 +18,15 @@ from meshnet.diagnosis.relaying.messages import REJECT_THE_SAME
 from meshnet.diagnosis.relaying.search import Services, find_passed_rules
 from tests.leaks.commands import THIS_CHECKOUT
 from tests.leaks.law.site import PolicySite
-from tests.leaks.law.surroundings import random_surroundings
+from tests.leaks.law.surroundings import RULE_PRIORITIES, VPN_TABLE, random_surroundings
 from tests.leaks.law.world import SENDERS, random_attempt
 from tests.seed import SEED
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.needs("cgroup v2")]
 
 RELAYED = "rules: [{from: {interfaces: [br-+, guest0]}, action: proxy}, {from: {users: [4001-4004]}, action: proxy}]"
-RESET = ["nft flush ruleset"] + [
-    f"ip -{family} {kind} flush {selector} || true"
-    for family in (4, 6)
-    for kind, selector in (("rule", "pref 20000"), ("rule", "pref 20001"), ("route", "table 42"))
-]
+FLUSHES = [f"rule flush pref {priority}" for priority in RULE_PRIORITIES] + [f"route flush table {VPN_TABLE}"]
+RESET = ["nft flush ruleset"] + [f"ip -{family} {flush} || true" for family in (4, 6) for flush in FLUSHES]
 
 
 def spec(name, text):
