@@ -129,12 +129,20 @@ def test_backend_in_a_container_with_a_published_port(backend):
             check_step(testbed, DIRECT)
 
 
+GUEST_RULE = "{from: {interfaces: [docker0]}, action: tproxy, port: 12345}"
+GUEST_FIELDS = "interfaces: {guest: [docker0]}\noutbound: {mode: tproxy, port: 12345, users: []}"
+INTERCEPTING_BACKENDS = {
+    "Host": host_spec(f"routing: {{{VIA}}}\nproxy: {{marks: [255]}}\nrules: [{GUEST_RULE}]"),
+    "Interception": spec(f"routing: {{{VIA}}}\n{GUEST_FIELDS}"),
+}
+
+
 @pytest.mark.slow
 @pytest.mark.needs("haproxy")
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_backend_that_intercepts_the_same_port_for_its_containers(backend):
-    rule = "{from: {interfaces: [docker0]}, action: tproxy, port: 12345}"
-    both = host_spec(f"routing: {{{VIA}}}\nproxy: {{marks: [255]}}\nrules: [{rule}]")
+@pytest.mark.parametrize("kind", INTERCEPTING_BACKENDS)
+def test_backend_that_intercepts_the_same_port_for_its_containers(kind, backend):
+    both = INTERCEPTING_BACKENDS[kind]
     with front_proxy("haproxy", "replyVia", backend, backend_spec=both) as testbed:
         network, host = testbed.topology, testbed.topology["backend"]
         container = network.add_host()

@@ -43,7 +43,7 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
         names.append(spec.name)
         paths.append(_return_path(spec, families))
         if spec.routing.reply_via:
-            backends.append(Backend(spec.routing, spec.marks.connection_mark, families))
+            backends.append(Backend(spec.routing, spec.marks.connection_mark, families, is_beside_tproxy=has_tproxy))
         sidecar = replace(spec, routing=Routing(table=spec.routing.table))
         if hosts or spec.selects_like_a_host:
             sidecar = _without_outbound(sidecar)

@@ -59,7 +59,7 @@ def _label_connections_to_own_servers(draft: Draft, routing: Routing, mark: Mark
         ports = destination_ports(routing.reply_ports)
         matches: list[Match] = [from_other_host, transport, ports, to_this_host, in_direction("ORIGINAL")]
         draft.add(("mangle", INPUT_CHAIN), f"input.backend.{name}", matches, SetLabel(FROM_FRONT_PROXY), origin)
-    mark_replies(draft, "backend", FROM_FRONT_PROXY, mark, mark, origin)
+    mark_replies(draft, "backend", FROM_FRONT_PROXY, None, mark, origin)
 
 
 def _label_connections_from_proxy(draft: Draft, routing: Routing, mark: Mark) -> None:

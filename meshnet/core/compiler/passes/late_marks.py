@@ -38,10 +38,13 @@ def mark_late(draft: Draft, direction: Direction, matches: Sequence[Match], mark
     draft.add(("mangle", LATE_CHAINS[direction]), f"{direction}.late.route", matches, leave, origin)
 
 
-def mark_replies(draft: Draft, step: str, label: int, earlier: Mark, mark: Mark, origin: str) -> None:
+def mark_replies(draft: Draft, step: str, label: int, earlier: Mark | None, mark: Mark, origin: str) -> None:
     """Give a packet mark to the replies of the connections with a label, or with the connection mark ``earlier``."""
+    ways: list[list[Match]] = [[HasLabel(label)]]
+    if earlier is not None:
+        ways.append(without_labels(earlier))
     for direction, chain in EARLY_CHAINS.items():  # the replies of a container or another host arrive
-        for remembered in ([HasLabel(label)], without_labels(earlier)):
+        for remembered in ways:
             reply = [*remembered, in_direction("REPLY")]
             draft.add(("mangle", chain), f"{direction}.{step}.reply", reply, set_mark(mark), origin)
         mark_late(draft, direction, [HasLabel(label), in_direction("REPLY")], mark, origin)
