@@ -11,7 +11,6 @@ filter. These rules are not drift, and are deleted with the last spec that needs
 from __future__ import annotations
 
 import contextlib
-import select
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,7 +18,6 @@ from typing import NamedTuple
 
 from meshnet.core.kernel.netlink import rtnetlink, sender_routes
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
-from meshnet.core.kernel.netlink.events import subscribe_to_routing
 from meshnet.core.kernel.netlink.neighbours import other_addresses
 from meshnet.core.kernel.netlink.sender_routes import Origin
 from meshnet.core.kernel.netlink.sockets import SOCK_DIAG, TRANSPORTS, find_client_socket
@@ -32,6 +30,7 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.routing import PolicyRule, Route
 from meshnet.core.model.spec import MAX_ID
 from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.route_changes import RouteChanges
 
 MAX_REMEMBERED = 4096
 DUMMY_SOURCE: dict[Family, int] = {4: 0xC0000008, 6: 0x100 << 112 | 8}
@@ -65,9 +64,7 @@ class SenderRouting:
     def __init__(self) -> None:
         self._netlink = Netlink(ROUTE, "routes")
         self._sockets = Netlink(SOCK_DIAG, "sockets")
-        self._changes = subscribe_to_routing()
-        self._poll = select.poll()
-        self._poll.register(self._changes.fd, select.POLLIN)
+        self._changes = RouteChanges()
         self._rules: Sequence[PolicyRule] | None = None
         self._version = 0
         self._exits: dict[tuple[Sender | None, Endpoint, Transport], Exit] = {}
@@ -102,11 +99,11 @@ class SenderRouting:
         return self._version
 
     def _selective_rules(self) -> Sequence[PolicyRule]:
-        """Return the rules that depend on the sender. The event loop could report a change after the next client."""
-        if self._poll.poll(0):
-            self._changes.discard()
+        """Return the rules that depend on the sender."""
+        version = self._changes.version()
+        if version != self._version:
             self._rules = None
-            self._version = self._version + 1
+            self._version = version
             self._exits.clear()
         if self._rules is None:
             with _as_os_error():

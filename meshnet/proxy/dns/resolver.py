@@ -12,7 +12,8 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from meshnet.core.model.errors import NotAllowed
+from meshnet.core.kernel import debug
+from meshnet.core.model.errors import MeshnetError, NotAllowed
 from meshnet.core.model.ports import Transport
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.dns.cache import Cache
@@ -20,6 +21,7 @@ from meshnet.proxy.dns.channels import STALL_SECONDS, Channel, DatagramChannel, 
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, TooManyLookups
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.poller import open_poller
+from meshnet.proxy.route_changes import RouteChanges
 from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire.dns_message import HEADER, NO_ERROR, NO_SUCH_NAME
 from meshnet.proxy.wire.dns_records import Reply
@@ -76,6 +78,7 @@ class Resolver:
         self._waiting: dict[str, int] = {}
         self._room = MAX_WAITING
         self._timer: asyncio.TimerHandle | None = None
+        self._route_changes: RouteChanges | None = None  # only while channels are open
 
     def source(
         self,
@@ -147,7 +150,7 @@ class Resolver:
         self, source: ServerGroup, server: Endpoint, client: str, now: float, *, alone: bool = False
     ) -> Channel:
         """Return the channel for a query, with ``alone`` a connection of its own. Raises OSError or NotAllowed."""
-        routes = source.way.routing.version() if source.way.routing else 0  # an open socket keeps its old route
+        routes = self._version_of_routes(source)
         if source.transport == "udp":
             channels = self._channels.setdefault((source, server, "", routes), [])
             if not channels or channels[-1].is_spent(now):
@@ -166,6 +169,20 @@ class Resolver:
             return streams[-1]
         channels.append(StreamChannel(server, source.way, source.tunnel, now))
         return channels[-1]
+
+    def _version_of_routes(self, source: ServerGroup) -> int:
+        """Return a number that changes with the routes, because an open socket keeps its old one."""
+        if source.way.routing:
+            return source.way.routing.version()
+        if source.transport == "udp":  # such a channel takes queries only for a moment
+            return 0
+        if self._route_changes is None:
+            try:
+                self._route_changes = RouteChanges()
+            except MeshnetError as error:  # a sandbox may forbid netlink, and lookups must still work there
+                debug.log_discarded(error)
+                return 0
+        return self._route_changes.version()
 
     def finish(self, exchange: _Exchange, result: Result) -> None:
         """End an exchange, and give its result to all that wait for it."""
@@ -203,6 +220,9 @@ class Resolver:
         if not self._channels:
             self._timer.cancel()
             self._timer = None
+            if self._route_changes is not None:
+                self._route_changes.close()
+                self._route_changes = None
 
 
 class _Exchange:

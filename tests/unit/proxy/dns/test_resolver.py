@@ -1,5 +1,6 @@
 import asyncio
 import os
+from unittest.mock import Mock
 
 import dns.message
 import dns.rcode
@@ -10,6 +11,7 @@ from meshnet.proxy.dns import channels, resolver
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, TooManyLookups
 from meshnet.proxy.dns.resolver import running_resolver
+from meshnet.proxy.route_changes import RouteChanges
 from meshnet.proxy.way_out import OWN_WAY
 from meshnet.proxy.wire.dns_message import A, build_query
 from tests.unit.proxy.dns.name_server import NameServer, in_loop, rrset, until
@@ -174,6 +176,16 @@ async def test_a_connection_is_not_reused_after_a_change_of_routes():
         for way.changes in range(3):
             await ask("zero.test", server, transport="tcp", way=way)
         assert server.connections == 3
+
+
+@in_loop
+async def test_a_change_of_routes_also_ends_the_reuse_on_the_proxys_own_way(monkeypatch):
+    routes = Mock(spec=RouteChanges)
+    monkeypatch.setattr(resolver, "RouteChanges", lambda: routes)
+    async with NameServer() as server:
+        for routes.version.return_value in (0, 0, 1, 1):
+            await ask("zero.test", server, transport="tcp")
+        assert server.connections == 2
 
 
 @in_loop
