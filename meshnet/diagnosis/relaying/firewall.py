@@ -208,7 +208,11 @@ class Firewall:
             tables = (*self._rules.tables, Table("redirect", chains))
             self._redirecting[port] = SimulatedNamespace([RuleSet(self.family, tables)], self._network)
         self.spend(STEPS_PER_PACKET)
-        return self._redirecting[port].walk(self._with_source(flow)).stop is not Stop.RULE
+        trace = self._redirecting[port].walk(self._with_source(flow))
+        if trace.stop is not Stop.RULE:
+            return True
+        # meshnet takes a local sender's packets past the rules against spoofing, which see them as they arrive on lo.
+        return flow.direction == "out" and trace.hops[-1].hook in ("PREROUTING", "INPUT")
 
     def admits_other_family(self, flow: Flow, port: int) -> bool:
         """Like ``admits_to_proxy``, if the same sender connects to a remote address in the other family."""

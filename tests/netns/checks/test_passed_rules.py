@@ -90,6 +90,15 @@ def test_the_rule_is_named_until_the_remedy_is_followed(office, script, expected
     assert not passed(meshnet.status())
 
 
+@pytest.mark.parametrize("hook", ["prerouting", "input"])
+def test_a_rule_against_spoofing_hides_no_passed_rule(office, hook):
+    sh(office.router, nft(hook, f"iifname lo ip saddr {WAN[4]} drop"))
+    sh(office.router, f"iptables-nft -A OUTPUT -m owner --uid-owner {USER} -d {OTHER[4]} -j REJECT")
+    spec = office.spec(f"rules: [{{{FROM_USER}, to: {{cidrs: [{OTHER[4]}]}}, action: proxy}}]")
+    (warning,) = passed(meshnet.apply(spec, dry_run=True))
+    assert f"user {USER}" in warning
+
+
 def test_no_false_alarm(office):
     blocked = nft("forward", f"ip daddr {OTHER[4]} tcp dport 80 drop")
     cases = [
