@@ -93,20 +93,25 @@ class SenderRules:
         """Like ``confines``, for the way to the resolver or upstream of an attempt, whatever the rules' ports are."""
         if interface != "lo" and self.confines(flow, interface):
             return True
-        is_bound, named = False, attempt.flow()
+        is_bound, is_name_bound, named = False, False, attempt.flow()
         for rule in self.rules if interface != "lo" else ():
             is_for_address = _is_for_any(rule, flow) or _lists_address(rule, flow)
-            if _has_exits(rule) and (
-                is_for_address or any(self._lists(rule, named._replace(port=one)) for one in PORTS)
-            ):
+            is_for_name = any(self._lists(rule, named._replace(port=one)) for one in PORTS)
+            if _has_exits(rule) and (is_for_address or is_for_name):
                 if _takes_exit(rule, interface):
                     return False
                 is_bound = True
+                is_name_bound = is_name_bound or is_for_name
             elif is_for_address and _takes_service(rule, flow):
                 if rule["action"] == "direct":
                     return False
                 if is_bound and rule["action"] == "reject":  # an earlier rejection doesn't stop the proxy
                     return True
+            elif self._lists(rule, named._replace(port=flow.port)) and _takes_service(rule, flow):
+                if is_name_bound and rule["action"] == "reject":
+                    return True
+                if rule["action"] == "direct" and _takes_every_service(rule):
+                    named, is_name_bound = named._replace(name=""), False  # later rules for the name never match
         return False
 
     def _matching(self, flow, knows_address):
@@ -211,6 +216,10 @@ def _takes_service(rule, flow):
     has_port = any(_in_range(entry, flow.port) for entry in rule.get("to", {}).get("ports", [flow.port]))
     has_family = flow.family in map(family_of, rule.get("address", [flow.address]))
     return has_port and has_family and _transport(rule) in ("all", flow.transport)
+
+
+def _takes_every_service(rule):
+    return "ports" not in rule.get("to", ()) and _transport(rule) == "all"
 
 
 def _has_exits(rule):

@@ -34,6 +34,9 @@ def test_a_restriction_opens_nothing(backend, number):
         pytest.param((1132, "libiptc", 1), id="a rejection and a drop in chains of equal priority"),
         pytest.param((1134, "libiptc", 1), id="a client's last resolver is closed to the proxy"),
         pytest.param((1108, "nftables", 0), id="a name that is rejected on port 53, after a rule for a VPN"),
+        pytest.param((1402, "nftables", 4), id="a connection to a resolver that is older than the VPN"),
+        pytest.param((1412, "iptables-nft", 2), id="a passed rule behind Tailscale's rule against spoofing"),
+        pytest.param((1412, "libiptc", 4), id="a name that is rejected outside a VPN"),
     ],
 )
 def test_rare_combinations(drawn):
