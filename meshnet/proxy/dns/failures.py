@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from meshnet.core.model.errors import NotAllowed
+
 
 class LookupFailed(ConnectionError):
     """A lookup gave no address. Unless a subclass says more, the resolver failed or didn't answer."""
@@ -29,6 +31,11 @@ class NoResolver(LookupFailed):
 
 class UpstreamDown(LookupFailed):
     """The upstream itself can't be used, for lookups or for anything else."""
+
+
+def is_forbidden(failure: LookupFailed) -> bool:
+    """Return whether the sender may not reach the server or its upstream now, as while its VPN is down."""
+    return isinstance(failure.__cause__, NotAllowed)
 
 
 def is_blocked_here(error: BaseException) -> bool:

@@ -27,7 +27,7 @@ from meshnet.core.model.decision import decide_query, leaves_to_kernel
 from meshnet.core.model.errors import NotAllowed
 from meshnet.core.model.name_policy import NameDecision, Treatment
 from meshnet.proxy.dns import choice
-from meshnet.proxy.dns.failures import LookupFailed, NotCarried, UpstreamDown
+from meshnet.proxy.dns.failures import LookupFailed, NotCarried, UpstreamDown, is_forbidden
 from meshnet.proxy.dns.host_files import LOOPBACK, host_files, is_localhost
 from meshnet.proxy.dns.lookup import NameAddresses, read_addresses
 from meshnet.proxy.dns.parents import is_denied_by_name, parents_of, with_parents
@@ -419,7 +419,8 @@ class Question(Responder):
             self._reply_unchecked(RETRY_SECONDS if is_for_address else 0)
         elif not is_for_address:
             self._pass_on_records(result)
-        elif isinstance(result, UpstreamDown):  # the connection then fails, and is logged with the reason
+        elif isinstance(result, LookupFailed) and (isinstance(result, UpstreamDown) or is_forbidden(result)):
+            # Only the connections that need this upstream then fail, and each is logged with the reason.
             self._reply_with_synthetic(0)
         else:
             answer = read_addresses(result)

@@ -18,13 +18,21 @@ from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
 
-from meshnet.core.model.errors import NotAllowed, TunnelRefused
+from meshnet.core.model.errors import TunnelRefused
 from meshnet.core.model.name_policy import LOCAL_ZONES, SenderGroup
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.channels import is_hang_up
 from meshnet.proxy.dns.choice import Servers
-from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, TooManyLookups, UpstreamDown
+from meshnet.proxy.dns.failures import (
+    LookupFailed,
+    NoAnswer,
+    NoSuchName,
+    NotCarried,
+    TooManyLookups,
+    UpstreamDown,
+    is_forbidden,
+)
 from meshnet.proxy.dns.fake_addresses import CONTROL_NAME, FakePools, upstream_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
@@ -223,7 +231,7 @@ class ResolverRoute:
                 result = NotCarried(f"{self._source.servers[-1].host} refuses the upstream's queries")
         elif isinstance(result.__cause__, UpstreamDown):
             result = result.__cause__
-        elif not (self._is_reached or isinstance(result, TooManyLookups) or _is_forbidden(result)):
+        elif not (self._is_reached or isinstance(result, TooManyLookups) or is_forbidden(result)):
             self._give_up(str(result), is_silent=isinstance(result, NoAnswer))
         if done := self._waiting.pop(ticket, None):
             done(result)
@@ -241,11 +249,6 @@ class ResolverRoute:
         self._retry_at = time.monotonic() + (SILENT_RETRY_SECONDS if is_silent else RETRY_SECONDS)
         while self._waiting:
             self._waiting.popitem()[1](NotCarried(problem))
-
-
-def _is_forbidden(failure: LookupFailed) -> bool:
-    """Return whether the sender may not reach the upstream now, as while its VPN is down."""
-    return isinstance(failure.__cause__, NotAllowed)
 
 
 def _ignore_result(_result: object) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+from unittest.mock import AsyncMock
 
 import dns.message
 import dns.rcode
@@ -10,6 +11,7 @@ import dns.rdatatype
 import pytest
 
 from meshnet.core.model.captures import Destinations
+from meshnet.core.model.errors import NotAllowed
 from meshnet.core.model.name_policy import FAMILIES, DomainUnion, NameRule, SenderGroup
 from meshnet.core.model.packed_domains import PackedDomains
 from meshnet.core.model.proxy_address import ProxyAddress
@@ -305,3 +307,12 @@ async def test_a_fake_ip_doesnt_end_the_search_of_a_client(proxy, monkeypatch, a
         site.asked.records += [rrset(f"{name}.shop.test. 9 A {address}") for name in ("a.test", "git")]
         assert summary(await site.ask("a.test.shop.test")) == answer
         assert summary(await site.ask("git.shop.test")) == "synthetic"
+
+
+@in_loop
+async def test_a_name_gets_an_address_while_its_upstream_is_outside_the_vpn(proxy, monkeypatch):
+    """Another rule may send some of its ports directly."""
+    async with proxy("up with upstream", ("proxy",)) as site:
+        monkeypatch.setattr(Upstream, "connect", AsyncMock(side_effect=NotAllowed("only through wg0")))
+        assert summary(await site.ask("www.shop.test")) == "synthetic"
+        assert (await site.ask("www.shop.test", "MX")).rcode() == dns.rcode.SERVFAIL
