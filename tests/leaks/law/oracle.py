@@ -129,9 +129,10 @@ class SenderRules:
         cases = itertools.product(FAMILIES, TRANSPORTS, (*PORTS, DNS_PORT, UNLISTED_PORT), self._exits)
         ways = set()
         for family, transport, port, interface in cases:
-            ways.add(
-                self.way(attempt.flow(family)._replace(transport=transport, port=port), interface, knows_address=False)
-            )
+            flow = attempt.flow(family)._replace(transport=transport, port=port)
+            # An upstream without UDP is still the way that the spec gives the name, so it may be asked for it.
+            via = self.first_rule(flow, interface, knows_address=False).get("via")
+            ways.add(via or self.way(flow, interface, knows_address=False))
             if not ways <= {"reject", *UPSTREAMS}:
                 return None
         return ways

@@ -37,6 +37,8 @@ def test_a_restriction_opens_nothing(backend, number):
         pytest.param((1402, "nftables", 4), id="a connection to a resolver that is older than the VPN"),
         pytest.param((1412, "iptables-nft", 2), id="a passed rule behind Tailscale's rule against spoofing"),
         pytest.param((1412, "libiptc", 4), id="a name that is rejected outside a VPN"),
+        pytest.param((1446, "iptables-legacy", 2), id="a name with a direct port, and an upstream outside the VPN"),
+        pytest.param((1447, "iptables-legacy", 1), id="a name with only UDP, for an upstream without UDP"),
     ],
 )
 def test_rare_combinations(drawn):
