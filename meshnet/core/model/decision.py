@@ -230,6 +230,7 @@ def _decide_name(specs: Sequence[SpecRules], target: _Target) -> Decision:
         by_address = _address_rules(rules, match.last, target)
         if rule is None or not rule.refuses:
             needs_address |= any(other.action == "reject" for other in by_address)
+            needs_address |= _has_later_rejection(rules, match.last, target)
         elif rule not in target.listing:
             allowing = next((other for other in by_address if not other.refuses), None)
             if looks_up and (allowing or len(rule.destinations.remote) < len(FAMILIES)):
@@ -245,6 +246,13 @@ def _decide_name(specs: Sequence[SpecRules], target: _Target) -> Decision:
     if needs_address and decision.verdict is Verdict.RELAY:
         return decision._replace(verdict=Verdict.LOOK_UP, refusal=unchecked)
     return decision
+
+
+def _has_later_rejection(rules: Rules, rule: NameRule | None, target: _Target) -> bool:
+    """Return whether a rule for real addresses is followed by one that could still reject the name's address."""
+    if rule is None or not rule.overrides:
+        return False
+    return any(other.action == "reject" and other.lists_addresses for other in _address_rules(rules, None, target))
 
 
 def _address_rules(rules: Rules, end: NameRule | None, target: _Target) -> list[NameRule]:

@@ -39,6 +39,7 @@ def test_a_restriction_opens_nothing(backend, number):
         pytest.param((1412, "libiptc", 4), id="a name that is rejected outside a VPN"),
         pytest.param((1446, "iptables-legacy", 2), id="a name with a direct port, and an upstream outside the VPN"),
         pytest.param((1447, "iptables-legacy", 1), id="a name with only UDP, for an upstream without UDP"),
+        pytest.param((1455, "iptables-legacy", 3), id="a rejected real address, and another spec's upstream"),
     ],
 )
 def test_rare_combinations(drawn):

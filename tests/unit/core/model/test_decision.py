@@ -66,6 +66,21 @@ def test_a_name_before_and_after_its_lookup(lists, expected):
     assert verdicts == expected.split()
 
 
+@pytest.mark.parametrize(
+    ("addresses", "port", "expected"),
+    [("real", 80, "LOOK_UP REJECT RELAY"), ("real", 81, "RELAY RELAY RELAY"), ("synthetic", 80, "RELAY RELAY RELAY")],
+)
+def test_a_later_rejection_of_real_addresses_holds_for_another_specs_upstream(addresses, port, expected):
+    listed = "to: {domains: ['*.test']}, action: direct"
+    closed = "to: {cidrs: [10.0.0.0/8], ports: [80]}, action: reject"
+    proxying, rejecting = specs([VIA], [listed, closed])
+    rejecting = replace(rejecting, names=replace(rejecting.names, addresses=addresses))
+    proxies = compile_policy([proxying, rejecting], Facts()).proxies.values()
+    (group,) = (group for proxy in proxies for group in proxy.groups() if group.uses_names)
+    verdicts = [decide(group, "a.test", address, port, "tcp").verdict.name for address in (None, TEN, FAR)]
+    assert verdicts == expected.split()
+
+
 def test_only_an_allowlist_of_addresses_insists_on_the_lookup():
     assert not decide(sender([VIA], [NO_TEN]), "a.test", None, 80, "tcp").refusal
     assert decide(sender([VIA], [ONLY_TEN, REJECT]), "a.test", None, 80, "tcp").refusal == "rules[1] of b rejects it"
