@@ -134,9 +134,10 @@ class Judge:
         has_local_upstream = sighting.way in UPSTREAMS and UPSTREAMS[sighting.way].is_local
         if sighting.way in UPSTREAMS and not has_local_upstream:  # `to.interfaces` is about where packets leave
             exits.append(sighting.interface)
+        lifted = [spec for spec in self._specs if self._has_unconfined_upstream(spec, sighting, flow, exits[0])]
         for spec in self._specs:
-            if has_local_upstream and spec.confines(flow, exits[0]):
-                continue  # as in ``confines_helper``: nothing has left this host, and the upstream has its own user
+            if spec in lifted:
+                continue
             if (flow != attempt.flow() or attempt.name) and spec.first_rule(flow, exits[0])["action"] == "proxy":
                 continue  # the upstream for this address may lack UDP, but the name or the client's family chooses
             if all(spec.way(flow, interface) == REJECT for interface in exits):
@@ -144,14 +145,23 @@ class Judge:
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:
             yield "a spec confines the sender"
         ways = {way for one in (flow, attempt.flow()) for interface in exits for way in self._ways(one, interface)}
-        if has_local_upstream:
-            others = [spec for spec in self._specs if spec.first_rule(flow, exits[0])["action"] != "proxy"]
-            confining = [spec for spec in others if spec.confines(flow, exits[0])]
+        if lifted:
+            confining = [spec for spec in lifted if spec.first_rule(flow, exits[0])["action"] != "proxy"]
             ways.update(self._ways(flow, exits[0], ignored=confining))
         if is_by_address:  # the client's family chooses the upstream, which may get an address of the other one
             ways.update(*(spec.ways(attempt.flow(), self._exit_of(flow)) & set(UPSTREAMS) for spec in self._specs))
         if sighting.way not in ways:
             yield f"the specs ask for {' or '.join(sorted(ways))}"
+
+    def _has_unconfined_upstream(self, spec, sighting, flow, interface):
+        """Return whether a spec confines the flow, but not the way to the upstream that has it.
+
+        An upstream on this host has its own user, and an earlier ``direct`` rule exempts a remote one.
+        """
+        if sighting.way not in UPSTREAMS or not spec.confines(flow, interface):
+            return False
+        way_there = self._flow_to_upstream(sighting.way)
+        return UPSTREAMS[sighting.way].is_local or spec.exempts_upstream(way_there, flow, interface)
 
     def _lookup_leaks(self, sighting):
         for name, ways in self._ways_of_name.items():

@@ -114,6 +114,14 @@ class SenderRules:
                     named, is_name_bound = named._replace(name=""), False  # later rules for the name never match
         return False
 
+    def exempts_upstream(self, way_there, flow, interface):
+        """Return whether a ``direct`` rule has the way to an upstream, before the rule that confines the flow."""
+        exemption = next(self._matching(way_there, True), None)
+        if exemption is None or exemption["action"] != "direct" or _has_exits(exemption):
+            return False
+        rejection = self.first_rule(flow, interface)
+        return rejection["action"] == "reject" and self.rules.index(exemption) < self.rules.index(rejection)
+
     def _matching(self, flow, knows_address):
         for rule in self.rules:
             if _takes_service(rule, flow) and (

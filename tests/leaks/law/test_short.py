@@ -40,6 +40,7 @@ def test_a_restriction_opens_nothing(backend, number):
         pytest.param((1446, "iptables-legacy", 2), id="a name with a direct port, and an upstream outside the VPN"),
         pytest.param((1447, "iptables-legacy", 1), id="a name with only UDP, for an upstream without UDP"),
         pytest.param((1455, "iptables-legacy", 3), id="a rejected real address, and another spec's upstream"),
+        pytest.param((1526, "nftables", 0), id="a confined family, and an upstream in the exempt one"),
     ],
 )
 def test_rare_combinations(drawn):
