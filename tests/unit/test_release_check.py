@@ -89,7 +89,9 @@ def test_uncommitted_changes_are_refused(check):
 
 
 def test_no_target_starts_after_an_interrupted_one(check):
-    Path("Makefile").write_text(Path("Makefile").read_text().replace("test-b:\n", "test-b:\n\tkill -INT $$PPID\n"))
+    # If the recipe ends just as the signal arrives, make fails in wait() instead of dying of the signal.
+    interrupted = "test-b:\n\tkill -INT $$PPID; sleep 1\n"
+    Path("Makefile").write_text(Path("Makefile").read_text().replace("test-b:\n", interrupted))
     commit_file("Makefile")
     # A background job ignores SIGINT, and its children would inherit that.
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
