@@ -65,14 +65,14 @@ def start_query(ask: Ask, message: bytes) -> asyncio.Future[Result]:
     return future
 
 
-async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
+async def ask_both_families(ask: Ask, name: str, *, needs_ipv6: bool = False) -> NameAddresses:
     """Return a name's addresses, IPv4 first. Raises LookupFailed if there is none and a query failed."""
     ipv4 = start_query(ask, wire.build_query(name, wire.A, 0))
     ipv6 = start_query(ask, wire.build_query(name, wire.AAAA, 0))
     first = await ipv4
     has_ipv4 = not isinstance(first, LookupFailed) and first.addresses()
     if not ipv6.done():
-        await asyncio.wait((ipv6,), timeout=IPV6_WAIT_SECONDS if has_ipv4 else None)
+        await asyncio.wait((ipv6,), timeout=IPV6_WAIT_SECONDS if has_ipv4 and not needs_ipv6 else None)
     answers = []
     failure = None
     results = (first, ipv6.result()) if ipv6.done() else (first,)
@@ -120,27 +120,35 @@ class CachingResolver:
         self._cache.clear()
 
     async def resolve(
-        self, host: str, way: WayOut = OWN_WAY, client: str = "", source: ServerGroup | None = None
+        self,
+        host: str,
+        way: WayOut = OWN_WAY,
+        client: str = "",
+        source: ServerGroup | None = None,
+        *,
+        needs_ipv6: bool = False,
     ) -> tuple[str, ...]:
         """Return the real addresses of ``host`` in order of preference. Raises LookupFailed.
 
-        ``source`` is asked instead of this host's servers.
+        ``source`` is asked instead of this host's servers. With ``needs_ipv6``, a slow answer for IPv6 is awaited.
         """
-        return await required_addresses(host, self.find(host, way, client, source))
+        return await required_addresses(host, self.find(host, way, client, source, needs_ipv6=needs_ipv6))
 
-    async def find(self, host: str, way: WayOut, client: str, source: ServerGroup | None = None) -> NameAddresses:
+    async def find(
+        self, host: str, way: WayOut, client: str, source: ServerGroup | None = None, *, needs_ipv6: bool = False
+    ) -> NameAddresses:
         """Return what is known about a name or an address. Raises LookupFailed if the resolver fails."""
         files = host_files()
-        key = host, way, source, files.version
+        key = host, way, source, files.version, needs_ipv6
         answer = self._cache.get(key)
         if answer is None or answer.expires <= time.monotonic():
-            answer = await self._find_anew(files, host, way, client, source)
+            answer = await self._find_anew(files, host, way, client, source, needs_ipv6=needs_ipv6)
             answer = answer._replace(addresses=_by_preference(answer.addresses, way))
             self._cache.put(key, answer)
         return answer
 
     async def _find_anew(
-        self, files: HostFiles, host: str, way: WayOut, client: str, source: ServerGroup | None
+        self, files: HostFiles, host: str, way: WayOut, client: str, source: ServerGroup | None, *, needs_ipv6: bool
     ) -> NameAddresses:
         name = normalise_host_name(host)
         now = time.monotonic()
@@ -154,7 +162,7 @@ class CachingResolver:
         resolver = running_resolver()
         source = source or resolver.source(files.servers, way, files.transport)
         ask = partial(resolver.ask_in_full, source, client)
-        return await _search(ask, name, files.candidates(name) if search else [name])
+        return await _search(ask, name, files.candidates(name) if search else [name], needs_ipv6=needs_ipv6)
 
 
 async def look_up(host: str) -> tuple[str, ...]:
@@ -162,13 +170,13 @@ async def look_up(host: str) -> tuple[str, ...]:
     return await CachingResolver().resolve(host)
 
 
-async def _search(ask: Ask, short_name: str, names: Sequence[str]) -> NameAddresses:
+async def _search(ask: Ask, short_name: str, names: Sequence[str], *, needs_ipv6: bool) -> NameAddresses:
     """Return the addresses of the first name that has some. Like libc, go on after an error, but not after silence."""
     answers = []
     failure = None
     for name in names:
         try:
-            answers.append(await ask_both_families(ask, name))
+            answers.append(await ask_both_families(ask, name, needs_ipv6=needs_ipv6))
         except NoAnswer:
             raise
         except LookupFailed as error:

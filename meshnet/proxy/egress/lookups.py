@@ -178,14 +178,16 @@ class Lookups(Site):
         return await self._ask_directly(route, way, name)
 
     async def _ask_directly(self, route: Route, way: WayOut, name: str) -> tuple[str, ...]:
+        # Beside ``from.cidrs``, an IPv6 client gets no IPv4 address in place of a late one.
+        needs_ipv6 = route.destination.family == 6 and self._router.plan.selects_by_source and not route.via
         if way is OWN_WAY or name in host_files().hosts:
-            return await self.direct.resolve(name, way, route.client.host)
+            return await self.direct.resolve(name, way, route.client.host, needs_ipv6=needs_ipv6)
         other_family: tuple[str, ...] = ()
         failure: LookupFailed = NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
         for asker in sorted(self._likely_askers(route, name, way), key=partial(_is_cut_off, way)):
             try:
                 source = choice.direct_source(asker, way)
-                addresses = await self.direct.resolve(name, way, asker.client, source)
+                addresses = await self.direct.resolve(name, way, asker.client, source, needs_ipv6=needs_ipv6)
             except NoResolver:
                 continue
             except LookupFailed as error:

@@ -2,9 +2,10 @@ import asyncio
 import socket
 import threading
 
+import dns.message
 import pytest
 
-from meshnet.proxy.dns import host_files, libc_names
+from meshnet.proxy.dns import host_files, libc_names, lookup
 from meshnet.proxy.dns.failures import LookupFailed, NoSuchName
 from meshnet.proxy.dns.lookup import CachingResolver, look_up
 from meshnet.proxy.wire.dns_message import AAAA
@@ -111,3 +112,20 @@ def test_thread_start_failure_fails_only_that_lookup(monkeypatch):
     monkeypatch.setattr(threading.Thread, "start", start)
     with pytest.raises(ConnectionError, match=r"cannot resolve a\.local: can't start new thread"):
         asyncio.run(look_up("a.local"))
+
+
+class SlowForIpv6(NameServer):
+    def datagram_received(self, data, client):
+        is_for_ipv6 = dns.message.from_wire(data).question[0].rdtype == AAAA
+        delay = 2 * lookup.IPV6_WAIT_SECONDS if is_for_ipv6 else 0
+        asyncio.get_running_loop().call_later(delay, super().datagram_received, data, client)
+
+
+@in_loop
+async def test_a_slow_answer_for_ipv6_is_awaited_if_ipv4_is_no_substitute(monkeypatch):
+    monkeypatch.setattr(lookup, "IPV6_WAIT_SECONDS", 0.05)
+    async with SlowForIpv6() as server:
+        use_host_files(monkeypatch, server.endpoint)
+        resolver = CachingResolver()
+        assert "192.0.2.1" in await resolver.resolve("both.test")
+        assert "2001:db8::1" in await resolver.resolve("both.test", needs_ipv6=True)
