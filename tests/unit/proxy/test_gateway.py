@@ -31,7 +31,7 @@ class Harness:
     ) -> None:
         self.looked_up: list[str] = []
 
-        async def find(_resolver, _files, name, *_):
+        async def find(_resolver, _files, name, *_, **_options):
             if name == "127.0.0.1":  # a test's upstream proxy
                 return lookup.NameAddresses((name,), True, 0.0)
             self.looked_up.append(name)
