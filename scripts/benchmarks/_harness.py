@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE, RELEASE_COMMIT = "0.6.0", "848a5cf6"
+RELEASE, RELEASE_COMMIT = "0.7.0", "606e0ed8"
 PARTS = ("meshnet", "scripts/bin")
 
 
