@@ -104,14 +104,15 @@ def _admission(elements: Sequence[Element], address: Address) -> Admission:
 
 
 def _flow(symptom: Symptom, namespace: Namespace | None) -> Flow:
-    ends = (symptom.family, symptom.transport, symptom.source or 0, symptom.destination, symptom.port)
+    ends = (symptom.family, symptom.transport, symptom.source or 0, symptom.destination)
     if symptom.source is None:
-        return Flow("out", *ends, "eth0", symptom.uid, symptom.gid)
+        return Flow("out", *ends, port=symptom.port, interface="eth0", uid=symptom.uid, gid=symptom.gid)
     if namespace is None:
         raise UsageError("only a live host knows this client's interface", "use `meshnet explain` with --iface")
     with namespace.entered():
         route = route_to(symptom.family, symptom.source)
-    return Flow("in", *ends, (route and route.device) or "eth0", forwarded=True, mac=symptom.source_mac)
+    interface = (route and route.device) or "eth0"
+    return Flow("in", *ends, port=symptom.port, interface=interface, forwarded=True, mac=symptom.source_mac)
 
 
 def _address(route: NameRoute, family: Family, namespace: Namespace | None, *, assigns: bool) -> str:

@@ -59,8 +59,8 @@ def _is_confined(combined: CombinedSpecs, link: ContainerLink, mac: str | None =
         transport,
         source.network,
         REMOTE_CLIENTS[source.family],
-        port,
-        link.bridge,
+        port=port,
+        interface=link.bridge,
         mac=mac,
         forwarded=True,
     )
@@ -74,7 +74,9 @@ def _dns_leak(combined: CombinedSpecs, sender: NamedSender, link: ContainerLink)
     leak = f"DNS leak: the container {sender.name} can still send names out through"
     source = link.addresses[0]
     for own in combined.addresses:
-        query = Flow("in", own.family, "udp", source.network, own.number, DNS_PORT, link.bridge, mac=link.mac)
+        query = Flow(
+            "in", own.family, "udp", source.network, own.number, port=DNS_PORT, interface=link.bridge, mac=link.mac
+        )
         is_served = any(
             listener.port == DNS_PORT and listener.address in (None, own.number) for listener in combined.listeners
         )
@@ -120,7 +122,16 @@ def _stops_query(combined: CombinedSpecs, container: Container, server: Cidr) ->
         if not network.bridge:
             continue
         for source, target in own_queries(network.addresses, server, REMOTE_CLIENTS):
-            query = Flow("in", source.family, "udp", source.network, target, DNS_PORT, network.bridge, mac=network.mac)
+            query = Flow(
+                "in",
+                source.family,
+                "udp",
+                source.network,
+                target,
+                port=DNS_PORT,
+                interface=network.bridge,
+                mac=network.mac,
+            )
             if combined.predict(replace(query, forwarded=True)).disposition != "direct":
                 return True
     return False

@@ -67,7 +67,9 @@ def _flows(combined: CombinedSpecs, gateway: Capture, exemptions: list[Capture],
     for address in islice(addresses, MAX_SAMPLES):
         sources = selector.sources.ranges(family) if selector.sources else ((0, address.subnet.last),)
         for (_, source), transport, target, port in product(sources[:1], TRANSPORTS, targets, ports):
-            yield Flow("in", family, transport, source, target, port, address.link, forwarded=True, mac=mac)
+            yield Flow(
+                "in", family, transport, source, target, port=port, interface=address.link, forwarded=True, mac=mac
+            )
 
 
 def _is_lost(combined: CombinedSpecs, flow: Flow) -> bool:

@@ -106,4 +106,14 @@ def _neighbour_flows(combined: CombinedSpecs, capture: Capture, network: Attache
         for target in (*own[:MAX_TARGETS], *(first for first, _ in listed[:1]), REMOTE_CLIENTS[family]):
             is_remote = Addresses.of((Cidr(family, target, ADDRESS_BITS[family]),)) - combined.own != Addresses()
             for transport in selector.transports or ():
-                yield Flow("in", family, transport, source, target, port, network.link, forwarded=is_remote, mac=mac)
+                yield Flow(
+                    "in",
+                    family,
+                    transport,
+                    source,
+                    target,
+                    port=port,
+                    interface=network.link,
+                    forwarded=is_remote,
+                    mac=mac,
+                )

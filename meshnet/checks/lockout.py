@@ -87,7 +87,7 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
 
 def _for_address(intent: Intent, family: Family, address: int) -> Intent:
     """Return the intent without the captures that miss an address of this host, so that each prediction is quick."""
-    flow = Flow("in", family, "tcp", REMOTE_CLIENTS[family], address, SSH_PORT, "eth0")
+    flow = Flow("in", family, "tcp", REMOTE_CLIENTS[family], address, port=SSH_PORT, interface="eth0")
     return _narrowed(
         intent, lambda selector: selects(Selector(selector.direction, destinations=selector.destinations), flow)
     )
@@ -122,9 +122,12 @@ def _incoming_flows(
         links_with_address = {address.link for address in addresses if address.number == listener.address}
         for (link, family), address in first_addresses.items():
             if family in listener.families and (link in links_with_address or not links_with_address):
-                target = (listener.address or address.number, listener.port, link)
+                target = listener.address or address.number
                 for source, mac in ((REMOTE_CLIENTS[family], None), (address.subnet.last, None), *named[family]):
-                    yield Flow("in", family, listener.transport, source, *target, mac=mac), address
+                    flow = Flow(
+                        "in", family, listener.transport, source, target, port=listener.port, interface=link, mac=mac
+                    )
+                    yield flow, address
 
 
 def _named_clients(combined: CombinedSpecs, family: Family) -> Iterator[tuple[int, str | None]]:

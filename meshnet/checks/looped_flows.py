@@ -107,7 +107,19 @@ def _sidecar_drops(traffic: LoopedTraffic, combined: CombinedSpecs) -> Iterator[
         if combined.predict(arriving).disposition != "inbound-proxy" or not traffic.is_open(arriving):
             continue
         server = LOCALHOST[system.family] if inbound.connect_to == "loopback" else arriving.destination
-        flow = Flow("out", system.family, "tcp", client, server, port, "lo", uid, gid, mark, cgroup="")
+        flow = Flow(
+            "out",
+            system.family,
+            "tcp",
+            client,
+            server,
+            port=port,
+            interface="lo",
+            uid=uid,
+            gid=gid,
+            mark=mark,
+            cgroup="",
+        )
         yield traffic.application_drop(replace(flow, transparent=True))
 
 

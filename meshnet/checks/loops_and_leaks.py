@@ -105,7 +105,7 @@ def _flows_of_senders(selector: Selector, family: Family, transport: FlowTranspo
     uids = [number for pair in (selector.users or ())[:8] for number in pair] or [ORDINARY_ID]
     gids = [number for pair in (selector.groups or ())[:8] for number in pair] or [ORDINARY_ID]
     server = REMOTE_CLIENTS[family]
-    query = Flow("out", family, transport, server + 1, server, DNS_PORT, "eth0")
+    query = Flow("out", family, transport, server + 1, server, port=DNS_PORT, interface="eth0")
     for cgroup in (selector.cgroups or (None,))[:8]:
         yield from (replace(query, uid=uid, gid=gid, cgroup=cgroup) for uid in uids for gid in gids)
 
@@ -121,7 +121,9 @@ def _destinations(selector: Selector) -> Iterator[tuple[Family, int]]:
 
 def flow_of(listener: ListeningSocket, captures: CaptureList, family: Family, destination: int, port: int) -> Flow:
     """Return a connection that the listener's process would make. A process that can set the proxy's mark does."""
-    flow = Flow("out", family, listener.transport, destination ^ 1, destination, port, "eth0", mark=listener.mark)
+    flow = Flow(
+        "out", family, listener.transport, destination ^ 1, destination, port=port, interface="eth0", mark=listener.mark
+    )
     process = listener.process
     may_mark = process is None or ((process.net_admin or process.net_raw) and process.name not in PLAIN_RESOLVERS)
     marks = [capture.selector.marks for capture in captures.proxy if capture.origin in ("proxy.marks", "sidecar.mark")]

@@ -90,7 +90,7 @@ def _bridged_neighbours(combined: CombinedSpecs, spec: HostSpec) -> Iterator[str
         cidr = network.cidr
         if cidr.family not in filtered.get(network.link, ()):
             continue
-        neighbours = Flow("in", cidr.family, "tcp", cidr.last - 1, cidr.last - 2, WEB_PORT, network.link)
+        neighbours = Flow("in", cidr.family, "tcp", cidr.last - 1, cidr.last - 2, port=WEB_PORT, interface=network.link)
         predictions = (combined.predict(replace(neighbours, forwarded=True, mac=mac)) for mac in (None, *macs))
         reasons = (prediction.reason for prediction in predictions if prediction.spec == spec.name)
         if rule := next((reason for reason in reasons if reason in with_upstream), ""):

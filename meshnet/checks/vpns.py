@@ -38,7 +38,9 @@ def vpn_mark_warnings(combined: CombinedSpecs) -> Iterator[str]:
 def _marked_flows(combined: CombinedSpecs, mark: int) -> Iterator[Flow]:
     for family in combined.families:
         first = ANY_NETWORK[family].network
-        yield Flow("out", family, "tcp", first + 1, first + 2, 443, "", uid=0, gid=0, mark=mark, cgroup="")
+        yield Flow(
+            "out", family, "tcp", first + 1, first + 2, port=443, interface="", uid=0, gid=0, mark=mark, cgroup=""
+        )
 
 
 def exit_node_warnings(combined: CombinedSpecs) -> Iterator[str]:

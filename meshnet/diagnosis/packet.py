@@ -168,7 +168,7 @@ class Packet:
             self.proto,
             source,
             destination,
-            self.port,
+            port=self.port,
             interface=iface if direction == "in" else output_interface,
             uid=uid if direction == "out" else None,
             gid=(self.gid or 0) if direction == "out" else None,

@@ -187,7 +187,8 @@ class OpenConnections:
             interface = route.device
         else:
             interface = ""
-        flow = Flow("out" if is_local else "in", family, transport, source[0], *destination, interface)
+        server, port = destination
+        flow = Flow("out" if is_local else "in", family, transport, source[0], server, port=port, interface=interface)
         if is_local:
             return predict_intent(self._intent, self._with_owner(flow, (family, protocol, (source, destination))))
         mac = self._sender_mac(family, source[0]) if any(selector.macs for selector in self._selectors) else None

@@ -27,5 +27,5 @@ def tproxy_stops(link: Link, family: Family) -> set[Stop]:
     network = NetworkConfig((LOOPBACK_LINK, link), routes, (PolicyRule(family, MARK, TABLE),))
     capture = Chain("PREROUTING", "ACCEPT", (Rule((), tproxy_to(1, MARK)),))
     pod = SimulatedNamespace([RuleSet(family, (Table("mangle", (capture,)),))], network)
-    trace = pod.walk(Flow("in", family, "tcp", client, server, 80, link.name))
+    trace = pod.walk(Flow("in", family, "tcp", client, server, port=80, interface=link.name))
     return {stop for stop in (trace.stop, trace.tproxy_miss and trace.tproxy_miss.stop) if isinstance(stop, Stop)}

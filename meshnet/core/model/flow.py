@@ -20,6 +20,8 @@ State = Literal["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]
 class Flow:
     """A packet that enters or leaves a pod, normally the first of a connection.
 
+    Pass everything after the two addresses by keyword.
+
     ``direction``: relative to the pod.
     ``source``, ``destination``: addresses as integers.
     ``port``: the destination port, or the ICMP type.
@@ -30,7 +32,7 @@ class Flow:
     ``transparent``: whether the sender may use a non-local source address (IP_TRANSPARENT).
     ``cgroup``: the sender's cgroup v2 path without the leading slash, or None if unknown.
     ``forwarded``: whether an incoming packet is addressed to another host.
-    ``source_mac``: of an incoming packet, if it is known.
+    ``source_mac``: a deprecated way to pass ``mac``.
     ``mac``: the source address of an incoming packet's frame, or None if unknown.
     ``exit``: the interface through which a forwarded packet would leave, or empty if unknown.
     """
@@ -54,6 +56,10 @@ class Flow:
     source_mac: str | None = None
     mac: str | None = None
     exit: str = ""
+
+    def __post_init__(self) -> None:
+        if self.mac is None and self.source_mac is not None:
+            object.__setattr__(self, "mac", self.source_mac)
 
     @property
     def endpoints(self) -> str:

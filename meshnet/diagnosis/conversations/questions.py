@@ -95,12 +95,12 @@ def is_application(system: System, process: Process) -> bool:
 
 def ask(system: System, flow: Flow, sender: Process | None = None) -> Question:
     system.listen((), everywhere=True)  # what the rules capture must not depend on a working proxy
-    system.set_source_mac(flow.source_mac)
+    system.set_source_mac(flow.mac)
     is_local = system.routing.is_local(flow.destination)
     direction = (("forwarded", "inbound") if flow.direction == "in" else ("outbound", "local"))[is_local]
     listener = system.socket_for(flow.transport, flow.port, flow.destination) if is_local and system.is_live else None
     hop = capturing_hop(system.pod.walk(flow))
-    return Question(direction, flow, NO_CAPTURE, hop, listener, sender, source_mac=flow.source_mac)
+    return Question(direction, flow, NO_CAPTURE, hop, listener, sender, source_mac=flow.mac)
 
 
 def ask_about(system: System, flow: Flow) -> Question:
@@ -156,7 +156,18 @@ def front_questions(system: System) -> Iterator[Question]:
         flow = system.inbound_flow(entry.transport, entry.address, socket.address, socket.port, link)
         if system.is_on_loopback(socket):  # a local tunnel client connects, and names the client in a header
             server = flow.destination
-            flow = Flow("out", system.family, entry.transport, server, server, socket.port, "lo", 0, 0, cgroup="")
+            flow = Flow(
+                "out",
+                system.family,
+                entry.transport,
+                server,
+                server,
+                port=socket.port,
+                interface="lo",
+                uid=0,
+                gid=0,
+                cgroup="",
+            )
         yield Question("inbound", flow, listener=socket, upstream=entry, is_presumed=is_presumed)
 
 

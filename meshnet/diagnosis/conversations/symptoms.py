@@ -51,8 +51,17 @@ def symptom_question(system: System, symptom: Symptom) -> Question:
     if symptom.source is not None and not system.routing.is_local(symptom.source):
         was_seen = symptom.interface in system.addresses
         link = symptom.interface if was_seen else _arrival_link(system, symptom.source, symptom.destination)
-        flow = replace(Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link), **recorded)
-        return ask(system, replace(flow, source_mac=symptom.source_mac or _container_mac(system, symptom.source)))
+        flow = Flow(
+            "in",
+            system.family,
+            symptom.transport,
+            symptom.source,
+            symptom.destination,
+            port=symptom.port,
+            interface=link,
+        )
+        mac = symptom.source_mac or _container_mac(system, symptom.source)
+        return ask(system, replace(flow, mac=mac, **recorded))
     uid = APPLICATION_ID if symptom.uid is None else symptom.uid
     gid = APPLICATION_ID if symptom.gid is None else symptom.gid
     flow = replace(system.outbound_flow(*server, uid, gid), **recorded)
@@ -145,7 +154,8 @@ def _attempt_question(system: System, attempt: Attempt) -> Question:
         return ask(system, flow, sender=sender)
     is_known = attempt.interface in system.addresses
     link = attempt.interface if is_known else _arrival_link(system, attempt.source, attempt.destination)
-    return ask(system, Flow("in", system.family, attempt.transport, attempt.source, *server, link))
+    address, port = server
+    return ask(system, Flow("in", system.family, attempt.transport, attempt.source, address, port=port, interface=link))
 
 
 def _is_stray(system: System, attempt: Attempt, question: Question) -> bool:

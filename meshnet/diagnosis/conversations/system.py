@@ -212,14 +212,16 @@ class System:
 
     def inbound_flow(self, transport: FlowTransport, client: int, server: int | None, port: int, link: str) -> Flow:
         """Without ``server``, the client connects to this host's address on the interface."""
-        return Flow("in", self.family, transport, client, server or self.own_address(link), port, link)
+        return Flow("in", self.family, transport, client, server or self.own_address(link), port=port, interface=link)
 
     def outbound_flow(
         self, transport: FlowTransport, server: int, port: int, uid: int = APPLICATION_ID, gid: int = APPLICATION_ID
     ) -> Flow:
         source = self.routing.default_source(server, 0, uid) or self.own_address()
         link = self.egress(server) or self.first_link
-        return Flow("out", self.family, transport, source, server, port, link, uid, gid, cgroup="")
+        return Flow(
+            "out", self.family, transport, source, server, port=port, interface=link, uid=uid, gid=gid, cgroup=""
+        )
 
     @cached_property
     def remote(self) -> int:

@@ -174,8 +174,8 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
     sidecar = replace(case.sidecar, uid=measurement.proxy_uid)
     own_address = case.network.links[1].addresses[0].number
     flows = {
-        "client": Flow("in", 4, "tcp", case.client, own_address, APPLICATION_PORT, "eth0"),
-        "pod": Flow("out", 4, "tcp", own_address, own_address, APPLICATION_PORT, "lo", uid=0, gid=0),
+        "client": Flow("in", 4, "tcp", case.client, own_address, port=APPLICATION_PORT, interface="eth0"),
+        "pod": Flow("out", 4, "tcp", own_address, own_address, port=APPLICATION_PORT, interface="lo", uid=0, gid=0),
     }
     traces = {initiator: simulate_connection(pod, flow, sidecar) for initiator, flow in flows.items()}
     initiator = min(traces, key=lambda name: traces[name].disposition != "loop")

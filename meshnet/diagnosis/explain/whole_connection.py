@@ -78,7 +78,7 @@ def _worst(systems: Iterable[System], first: Explanation) -> Explanation:
 
 
 def _follow(system: System, first: Explanation) -> Explanation:
-    outcome = answer(system, replace(ask_about(system, first.flow), source_mac=first.flow.mac))
+    outcome = answer(system, ask_about(system, first.flow))
     rules = system.snapshot.loaded_rules
     conversation = outcome.conversation
     flow = first.flow

@@ -248,7 +248,17 @@ class Firewall:
 
     def _walk_as_proxy(self, flow: Flow, route: RouteResult) -> Trace:
         source = route.source or self._routing.select_source(route.link, flow.destination, route.gateway) or 0
-        own = Flow("out", self.family, flow.transport, source, flow.destination, flow.port, "", PROXY_ID, PROXY_ID)
+        own = Flow(
+            "out",
+            self.family,
+            flow.transport,
+            source,
+            flow.destination,
+            port=flow.port,
+            interface="",
+            uid=PROXY_ID,
+            gid=PROXY_ID,
+        )
         return self._walk_by(replace(own, cgroup=""), route)
 
     def _walk_by(self, flow: Flow, route: RouteResult) -> Trace:

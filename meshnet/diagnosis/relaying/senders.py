@@ -89,7 +89,18 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
             "groups": format_ranges(gids) if any(contains(ranges, gid) for ranges in groups) else (),
             "cgroups": (cgroup,) if any(f"{cgroup}/".startswith(f"{path}/") for path in cgroups) else (),
         }
-        flow = Flow("out", firewall.family, "tcp", 0, firewall.remote, SAMPLE_PORT, "", uid, gid, cgroup=cgroup)
+        flow = Flow(
+            "out",
+            firewall.family,
+            "tcp",
+            0,
+            firewall.remote,
+            port=SAMPLE_PORT,
+            interface="",
+            uid=uid,
+            gid=gid,
+            cgroup=cgroup,
+        )
         yield Sender(replace(flow, groups=(gid,)), _keys(keys), ((0, 0),))
 
 
@@ -102,7 +113,17 @@ def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sen
     divisions += [ranges_of([rule.source]) for rule in firewall.policy_rules if rule.source]
     for link, clients in firewall.clients.items():
         for sources, mac in product(_partition(clients, divisions), [OTHER_MAC, *sorted(named), *by_lists.values()]):
-            flow = Flow("in", family, "tcp", sources[0][0], firewall.remote, SAMPLE_PORT, link, forwarded=True, mac=mac)
+            flow = Flow(
+                "in",
+                family,
+                "tcp",
+                sources[0][0],
+                firewall.remote,
+                port=SAMPLE_PORT,
+                interface=link,
+                forwarded=True,
+                mac=mac,
+            )
             yield Sender(flow, _keys({"interfaces": (link,), "macs": (mac,) if mac in named else ()}), sources)
 
 

@@ -111,7 +111,7 @@ def _selects_services(policy: Policy, spec: str) -> bool:
     proxy = policy.proxies[spec]
     exempt = policy.hosts[spec].proxy
     local = [selector for selector, group in proxy.regions() if group.is_local]
-    flows = (Flow("out", 4, "udp", 0, 0, DNS_PORT, "eth0", uid, uid) for uid in SYSTEM_UIDS)
+    flows = (Flow("out", 4, "udp", 0, 0, port=DNS_PORT, interface="eth0", uid=uid, gid=uid) for uid in SYSTEM_UIDS)
     has_one_group = sum(group.is_local for group in proxy.groups()) == 1
     has_exemptions = bool(exempt.users or exempt.groups or exempt.cgroups)
     return has_one_group and not has_exemptions and all(any(selects(group, flow) for group in local) for flow in flows)

@@ -59,5 +59,16 @@ def _intercepts_own_address(spec: Spec, port: int) -> bool:
 
 def _reaches_proxy(spec: Spec, source: int, destination: int, port: int) -> bool:
     settings = settings_from_spec(spec)
-    flow = Flow("out", 4, "tcp", source, destination, port, "lo", settings.uid, settings.gid, spec.sidecar.mark or 0)
+    flow = Flow(
+        "out",
+        4,
+        "tcp",
+        source,
+        destination,
+        port=port,
+        interface="lo",
+        uid=settings.uid,
+        gid=settings.gid,
+        mark=spec.sidecar.mark or 0,
+    )
     return predict(spec, flow).disposition == "inbound-proxy"

@@ -106,7 +106,9 @@ def _clients(layout: Layout) -> Iterator[tuple[Step, Flow]]:
     devices = {"guest": Device(), **layout.named_devices} if layout.guest else {}
     for name, device in devices.items():
         _, source = parse_address(layout.addresses(name)[4])
-        flow = Flow("in", 4, "tcp", source, _number("remote", 4), 80, device.interface or layout.guest_interface)
+        flow = Flow(
+            "in", 4, "tcp", source, _number("remote", 4), port=80, interface=device.interface or layout.guest_interface
+        )
         mac = ABSENT + device.container if device.container else device.mac
         yield Step(name, origin=name, target="remote"), replace(flow, forwarded=True, mac=mac)
 
@@ -118,5 +120,16 @@ def _processes(intent: Intent) -> Iterator[tuple[Step, Flow]]:
         first, last = next(iter(selector.users or selector.groups or ()), (APPLICATION_UID, APPLICATION_UID))
         uid = min(max(first, APPLICATION_UID), last)
         cgroup = next(iter(selector.cgroups or ()), "")
-        flow = Flow("out", 4, "tcp", _number("pod", 4), _number("remote", 4), 80, "eth0", uid, uid, cgroup=cgroup)
+        flow = Flow(
+            "out",
+            4,
+            "tcp",
+            _number("pod", 4),
+            _number("remote", 4),
+            port=80,
+            interface="eth0",
+            uid=uid,
+            gid=uid,
+            cgroup=cgroup,
+        )
         yield Step(f"uid {uid} {cgroup}".strip(), origin="pod", target="remote", uid=uid, cgroup=cgroup), flow

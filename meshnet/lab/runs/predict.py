@@ -119,12 +119,12 @@ def _step_flow(run: Run, step: Step) -> Flow | None:
     pod = address_to_int(ADDRESSES["pod"][family])
     if step.origin in NEIGHBOURS and step.target == "pod":
         source = address_to_int(ADDRESSES[step.origin][family])
-        return Flow("in", family, "tcp", source, target, step.port, "eth0")
+        return Flow("in", family, "tcp", source, target, port=step.port, interface="eth0")
     if step.origin != "pod" or step.target not in (*NEIGHBOURS, "pod", "remote"):
         return None
     uid = step.uid if step.uid is not None else run.variant.application.uid or 0
     link = "lo" if step.target == "pod" else "eth0"
-    return Flow("out", family, "tcp", pod, target, step.port, link, uid=uid, gid=uid)
+    return Flow("out", family, "tcp", pod, target, port=step.port, interface=link, uid=uid, gid=uid)
 
 
 def _simulated_pod(run: Run) -> SimulatedNamespace:

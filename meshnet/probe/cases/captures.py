@@ -250,11 +250,13 @@ class _Generator:
         if capture.selector.direction == "in":
             neighbour = link.neighbour.get(family, link.peer[family])
             source = neighbour if values["source"] == NEIGHBOUR else values["source"]
-            flow = Flow("in", family, transport, source, destination, port, link.interface)
+            flow = Flow("in", family, transport, source, destination, port=port, interface=link.interface)
             way_out = "" if is_own else self._layout.links[values["exit"]].interface
             return replace(flow, forwarded=not is_own, mac=values["mac"], exit=way_out)
         source = LOCALHOST[family].network if LOOPBACK[family].contains(family, destination) else link.pod[family]
-        flow = Flow("out", family, transport, source, destination, port, "lo" if is_own else link.interface)
+        flow = Flow(
+            "out", family, transport, source, destination, port=port, interface="lo" if is_own else link.interface
+        )
         return replace(flow, uid=values["uid"], gid=values["gid"], mark=values["mark"], cgroup=values["cgroup"])
 
     def _probe(self, capture: Capture, transport: FlowTransport, values: Values, label: str) -> Probe:

@@ -313,12 +313,14 @@ class FlowGenerator:
     def _inbound_flow(self, port: int, link: PodLink | None = None) -> Flow:
         """Return a TCP flow from the peer to a port of the pod, by default over the main interface."""
         link = link or self.layout.main
-        addresses = link.peer[self.family], link.pod[self.family]
-        return Flow("in", self.family, "tcp", *addresses, port, link.interface)
+        client = link.peer[self.family]
+        return Flow("in", self.family, "tcp", client, link.pod[self.family], port=port, interface=link.interface)
 
     def _app_flow(self, destination: int, port: int) -> Flow:
         """Return an outbound TCP flow sent by the application."""
-        flow = Flow("out", self.family, "tcp", self.pod_address, destination, port, self.layout.main.interface)
+        flow = Flow(
+            "out", self.family, "tcp", self.pod_address, destination, port=port, interface=self.layout.main.interface
+        )
         return replace(flow, uid=self.app_uid, gid=self.app_gid, cgroup=self.cgroups[0] if self.cgroups else None)
 
     def _app_flow_via_lo(self, destination: int, port: int) -> Flow:

@@ -96,7 +96,7 @@ class _Pair:
         self._listener = self._bind(testbed.pod, self.server, 0)
         self._listener.listen()
         port = self._listener.getsockname()[1]
-        self.flow = Flow("in", family, "tcp", link.peer[family], link.pod[family], port, link.interface)
+        self.flow = Flow("in", family, "tcp", link.peer[family], link.pod[family], port=port, interface=link.interface)
 
     def connect(self, source_port: int = 0, port: int = 0) -> int:
         """Connect from the peer, and return the source port if the server gets the connection, or else 0."""

@@ -49,7 +49,7 @@ def _links_rejecting_clients(pod: Namespace, routing: Routing) -> list[str]:
 
 def _failure(intent: Intent, interface: str, family: Family, outcome: str) -> ProbeResult:
     address = first_outside_address(family)
-    flow = Flow("in", family, "tcp", address, address + 1, 80, printable(interface))
+    flow = Flow("in", family, "tcp", address, address + 1, port=80, interface=printable(interface))
     disposition, spec_field = _expectation(intent, interface, family)
     return ProbeResult(f"settings of {flow.interface}", flow, disposition, spec_field, outcome)
 

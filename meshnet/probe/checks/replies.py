@@ -78,7 +78,17 @@ def _flows(
     for proxy, identity in return_path_senders(intent).items():
         for place, address, interface, host in servers:
             for transport in TRANSPORTS:
-                flow = Flow("out", family, transport, client, address, 0, interface, FIRST_APP_ID, FIRST_APP_ID)
+                flow = Flow(
+                    "out",
+                    family,
+                    transport,
+                    client,
+                    address,
+                    port=0,
+                    interface=interface,
+                    uid=FIRST_APP_ID,
+                    gid=FIRST_APP_ID,
+                )
                 name = f"return path: {proxy} to {place}, over {transport.upper()}"
                 yield name, replace(flow, transparent=True, **identity), host
 
@@ -157,7 +167,19 @@ def check_backend_routes(intent: Intent, families: tuple[Family, ...], *, has_dr
         client = first_outside_address(proxy.family)
         for port in boundary_ports(routing.reply_ports):
             for transport in TRANSPORTS:
-                flow = Flow("out", proxy.family, transport, source, client, 40000, device, 0, 0, mark, port)
+                flow = Flow(
+                    "out",
+                    proxy.family,
+                    transport,
+                    source,
+                    client,
+                    port=40000,
+                    interface=device,
+                    uid=0,
+                    gid=0,
+                    mark=mark,
+                    source_port=port,
+                )
                 outcome = _next_hop(flow, transport, proxy)
                 if outcome == "direct" and mark and has_drift:  # the route depends on the rules that set the mark
                     outcome = "the rules differ from the spec"
@@ -176,7 +198,19 @@ def check_reply_links(intent: Intent, reply_links: Iterable[ReplyLink], *, has_d
         for family, source in (own or {4: 0}).items():
             client = first_outside_address(family)
             mark = slots[link.name].packet_mark.number
-            flow = Flow("out", family, "tcp", source, client, 40000, link.name, 0, 0, mark, 80)
+            flow = Flow(
+                "out",
+                family,
+                "tcp",
+                source,
+                client,
+                port=40000,
+                interface=link.name,
+                uid=0,
+                gid=0,
+                mark=mark,
+                source_port=80,
+            )
             route = _route_of(flow, "tcp")
             outcome = f"left via {route.device}" if route else "no route"
             if route and route.device == link.name:

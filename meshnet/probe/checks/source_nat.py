@@ -55,7 +55,7 @@ def _proxy_flows(pod: Namespace, family: Family) -> Iterator[Flow]:
     _, client = parse_address(CLIENTS[family])
     for device, server in _servers(pod, family).items():
         for transport in TRANSPORTS:
-            flow = Flow("out", family, transport, client, server, 80, printable(device))
+            flow = Flow("out", family, transport, client, server, port=80, interface=printable(device))
             yield replace(flow, uid=FIRST_APP_ID, gid=FIRST_APP_ID, transparent=True)
 
 

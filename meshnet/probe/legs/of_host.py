@@ -86,7 +86,9 @@ def return_path_legs(intent: Intent, scene: Scene, layout: NetworkLayout, predic
         real = (link for link in scene.attachments if link.family == family and link.neighbour and link.remote)
         link = next(real, temporary_attachment(layout, family))
         client = link.remote or layout.main.remote_address[family]
-        onward = Flow("out", family, "tcp", client, link.peers[-1], SPARE_PORT, link.interface, transparent=True)
+        onward = Flow(
+            "out", family, "tcp", client, link.peers[-1], port=SPARE_PORT, interface=link.interface, transparent=True
+        )
         onward = replace(replace(onward, uid=FIRST_APP_ID, gid=FIRST_APP_ID), **identity)
         flows = [replace(onward, transport=transport) for transport in TRANSPORTS]
         if path.from_localhost and link.remote:
@@ -106,7 +108,17 @@ def backend_legs(backends: Iterable[Backend], scene: Scene, layout: NetworkLayou
         if client is None or family not in layout.families:
             continue
         port = port if backend.is_certain else SPARE_PORT
-        flow = Flow("out", family, transport, client, address, port, backend.interface, SIDECAR_ID, SIDECAR_ID)
+        flow = Flow(
+            "out",
+            family,
+            transport,
+            client,
+            address,
+            port=port,
+            interface=backend.interface,
+            uid=SIDECAR_ID,
+            gid=SIDECAR_ID,
+        )
         flow = replace(flow, transparent=True)
         if predict(flow).disposition == "direct":
             predicted = Prediction("direct", "routing.returnPath")
@@ -122,6 +134,6 @@ def reply_interface_legs(
         if link.interface not in interfaces or link.family not in layout.families:
             continue
         client = layout.main.remote_address[link.family]
-        flow = Flow("in", link.family, "tcp", client, link.address, SPARE_PORT, link.interface)
+        flow = Flow("in", link.family, "tcp", client, link.address, port=SPARE_PORT, interface=link.interface)
         if predict(flow).disposition == "direct":
             yield Leg(LegKind.CLIENT_TO_APPLICATION, flow, predicted, exits=(link.interface,), may_be_blocked=True)

@@ -141,7 +141,15 @@ class _Chooser:
         return sample(sorted(ports), MAX_LISTENERS)
 
     def _request(self, client: int, transport: Transport, number: int) -> Flow:
-        return Flow("in", self._family, transport, client, self._attachment.address, number, self._attachment.interface)
+        return Flow(
+            "in",
+            self._family,
+            transport,
+            client,
+            self._attachment.address,
+            port=number,
+            interface=self._attachment.interface,
+        )
 
     def _is_intercepted(self, flow: Flow) -> bool:
         predicted = self._predict(flow)
@@ -228,7 +236,7 @@ class _Chooser:
         return [address for address in addresses if self._layout.is_free(self._family, address)]
 
     def _sent(self, transport: Transport, server: int, number: int) -> Flow:
-        flow = Flow("out", self._family, transport, self._attachment.address, server, number, "lo")
+        flow = Flow("out", self._family, transport, self._attachment.address, server, port=number, interface="lo")
         if LOOPBACK[self._family].contains(self._family, server):
             return replace(flow, source=self._localhost)
         if self._layout.is_own(self._family, server):

@@ -357,8 +357,8 @@ class Exploration:
             protocol,  # type: ignore[arg-type]
             sample["source"],
             sample["destination"],
-            sample["port"],
-            interface,
+            port=sample["port"],
+            interface=interface,
             uid=sample["uid"] if is_outbound else None,
             gid=sample["gid"] if is_outbound else None,
             mark=sample["mark"],

@@ -37,4 +37,6 @@ def _queries(system: System, container: Container) -> Iterator[Flow]:
     for device, server in product(container.devices, container.host_resolvers):
         for source, target in own_queries(device.addresses, server, {family: system.remote}):
             if source.family == family:
-                yield Flow("in", family, "udp", source.network, target, DNS_PORT, device.bridge, source_mac=device.mac)
+                yield Flow(
+                    "in", family, "udp", source.network, target, port=DNS_PORT, interface=device.bridge, mac=device.mac
+                )

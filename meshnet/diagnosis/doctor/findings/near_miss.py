@@ -179,7 +179,7 @@ def _at_first_hook(system: System, captures: Iterable[Capture], flow: Flow, trac
     packet.state = flow.state
     packet.connection = Connection(packet.five_tuple(), (0, 0))
     packet.in_interface, packet.out_interface = ("", flow.interface) if sender else (flow.interface, "")
-    packet.source_mac = flow.source_mac
+    packet.source_mac = flow.mac
     return _near_misses(system, captures, packet, flow, trace)
 
 

@@ -81,9 +81,9 @@ def _discovery(system: System, link: str, neighbour: int, *, is_asking: bool) ->
     """Yield the message that this host must receive, and the one that it must send."""
     own = system.own_address(link)
     if is_asking:
-        yield Flow("in", 6, "icmp", neighbour, own, ADVERTISEMENT, link)
+        yield Flow("in", 6, "icmp", neighbour, own, port=ADVERTISEMENT, interface=link)
     else:
-        yield Flow("in", 6, "icmp", neighbour, SOLICITED_NODES | own & 0xFFFFFF, SOLICITATION, link)
+        yield Flow("in", 6, "icmp", neighbour, SOLICITED_NODES | own & 0xFFFFFF, port=SOLICITATION, interface=link)
     # Only a global address has a route that names the link, and a rule for link-local ones may admit the real message.
     if system.is_on_link(neighbour, link) and system.egress(neighbour) == link and system.is_external(neighbour):
         yield system.outbound_flow("icmp", neighbour, SOLICITATION if is_asking else ADVERTISEMENT)
@@ -181,7 +181,9 @@ def blocked_too_big(system: System, entry: Answer) -> Cause | None:
     if flow.direction == "in":
         ways.append((flow.interface, flow.source, request.destination))
     for link, router, sender in ways:
-        error = Flow("in", system.family, "icmp", router, sender, TOO_BIG[system.family], link, state="RELATED")
+        error = Flow(
+            "in", system.family, "icmp", router, sender, port=TOO_BIG[system.family], interface=link, state="RELATED"
+        )
         if blocker := _blocker(system, error):
             summary = f'ICMP "packet too big" for {system.format(sender)} is stopped by {name_place(blocker)}'
             details = ("so that end never learns of a smaller MTU on the path",)

@@ -149,8 +149,15 @@ def reply_choice(system: System, entry: Answer) -> RouteChoice | None:
     flow, first = entry.flow, entry.first
     if flow.direction != "in" or len(entry.traces) < 2:
         return None
-    ends = (flow.family, flow.transport, first.destination, flow.source, flow.source_port)
-    reply = Flow("in" if first.link else "out", *ends, first.link, source_port=first.port, state="ESTABLISHED")
+    ends = (flow.family, flow.transport, first.destination, flow.source)
+    reply = Flow(
+        "in" if first.link else "out",
+        *ends,
+        port=flow.source_port,
+        interface=first.link,
+        source_port=first.port,
+        state="ESTABLISHED",
+    )
     return RouteChoice(system, reply, entry.traces[1], request_choice(system, entry))
 
 

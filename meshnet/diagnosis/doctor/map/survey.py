@@ -124,7 +124,7 @@ class Survey:
             if senders := [
                 sender for sender in self.senders if (sender.flow.direction, sender.flow.interface) == ("in", link.name)
             ]:
-                flow = replace(senders[0].flow, destination=self.system.remote, port=80, source_mac=None)
+                flow = replace(senders[0].flow, destination=self.system.remote, port=80, mac=None)
                 sources = merge_ranges(span for sender in senders for span in sender.sources)
                 own = merge_ranges(
                     (address.number, address.number) for address in link.addresses if address.family == flow.family
@@ -233,7 +233,7 @@ def find_senders(system: System) -> list[Sender]:
     for link in _main_links(system, uplink):
         cidr = cidrs[link]
         for client in (address for address in system.neighbours(link)[:1] if address != remote + 1):
-            flow = Flow("in", family, "tcp", client, remote, SPARE_PORT, link, source_mac=_other_mac(system))
+            flow = Flow("in", family, "tcp", client, remote, port=SPARE_PORT, interface=link, mac=_other_mac(system))
             is_filtered = any(
                 device.name == link and family in device.bridge_netfilter for device in system.network.links
             )
@@ -275,7 +275,14 @@ def _distant(system: System, uplink: str, sources: Ranges, subnets: dict[str, Ra
     servers = inner or ((system.remote, system.remote),)
     client = system.remote + 1
     flow = Flow(
-        "in", system.family, "tcp", client, sum(servers[0]) // 2, SPARE_PORT, uplink, source_mac=_other_mac(system)
+        "in",
+        system.family,
+        "tcp",
+        client,
+        sum(servers[0]) // 2,
+        port=SPARE_PORT,
+        interface=uplink,
+        mac=_other_mac(system),
     )
     return Sender("distant clients", flow, sources, servers)
 
@@ -289,9 +296,7 @@ def _devices(system: System, senders: list[Sender]) -> list[Sender]:
         for device in container.devices
     }
     devices = [
-        Sender(
-            f"{mac} on {sender.flow.interface}", replace(sender.flow, source_mac=mac), sender.sources, sender.servers
-        )
+        Sender(f"{mac} on {sender.flow.interface}", replace(sender.flow, mac=mac), sender.sources, sender.servers)
         for sender in senders[1:3] or senders
         for mac in macs
         if mac not in containers
@@ -299,7 +304,7 @@ def _devices(system: System, senders: list[Sender]) -> list[Sender]:
     for (name, device), sender in product((containers[mac] for mac in macs if mac in containers), senders):
         for own in (cidr.network for cidr in device.addresses if cidr.family == system.family):
             if sender.flow.interface == device.bridge:
-                flow = replace(sender.flow, source=own, source_mac=device.mac)
+                flow = replace(sender.flow, source=own, mac=device.mac)
                 sources = ((own, own),)
                 devices.append(Sender(f"{name} on {device.bridge}", flow, sources, divide(sender.servers, sources)[1]))
     return devices
@@ -316,7 +321,9 @@ def container_senders(system: System, container: Container) -> list[Sender]:
         subnet = system.subnet(device.bridge)
         servers = divide(UNICAST[family], merge_ranges((*own, (subnet.network, subnet.last))))[1]
         for source in (cidr.network for cidr in device.addresses if cidr.family == family):
-            flow = Flow("in", family, "tcp", source, system.remote, SPARE_PORT, device.bridge, source_mac=device.mac)
+            flow = Flow(
+                "in", family, "tcp", source, system.remote, port=SPARE_PORT, interface=device.bridge, mac=device.mac
+            )
             senders.append(Sender(f"{container.name} on {device.bridge}", flow, ((source, source),), servers))
     return senders
 
