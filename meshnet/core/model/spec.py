@@ -6,7 +6,7 @@ In list fields, ``"*"`` means all and an empty tuple means none. Attribute names
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
 from meshnet.core.model import names
@@ -262,6 +262,8 @@ class Passthrough:
 
 @rare_value
 class Marks:
+    """The marks, and the bits that they may use. A default that the rules don't use may lie outside ``mask``."""
+
     inbound: int = names.INBOUND_MARK
     outbound: int = names.OUTBOUND_MARK
     mask: int = names.MARK_MASK
@@ -269,15 +271,22 @@ class Marks:
 
     @property
     def connection_mark(self) -> Mark:
-        return Mark(self.connection, self.mask)
+        return Mark(self.connection & self.mask, self.mask)
 
     @property
     def inbound_mark(self) -> Mark:
-        return Mark(self.inbound, self.mask)
+        return Mark(self.inbound & self.mask, self.mask)
 
     @property
     def outbound_mark(self) -> Mark:
-        return Mark(self.outbound, self.mask)
+        return Mark(self.outbound & self.mask, self.mask)
+
+    def spare_numbers(self) -> Iterator[int]:
+        """Yield the numbers within the mask that none of the marks has, smallest first."""
+        number = 0
+        while number := (number - self.mask) & self.mask:  # counts up in the mask's bits only
+            if number not in (self.inbound, self.outbound, self.connection):
+                yield number
 
 
 @rare_value

@@ -6,10 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from meshnet.core.model.cidr import LOOPBACK, Cidr
 from meshnet.core.model.marks import FULL_MASK
-from meshnet.core.model.names import matches_interface
+from meshnet.core.model.names import CONNECTION_MARK, INBOUND_MARK, OUTBOUND_MARK, TUNNEL_PORT, matches_interface
 from meshnet.core.model.ports import PortRange
 from meshnet.core.model.spec import Spec
 from meshnet.core.spec.conflict import Conflict as Conflict
+
+DEFAULT_MARKS = {"marks.inbound": INBOUND_MARK, "marks.outbound": OUTBOUND_MARK, "marks.connection": CONNECTION_MARK}
 
 
 def find_conflicts(spec: Spec, *, check_lengths: bool = True, check_host_fields: bool = True) -> list[Conflict]:
@@ -33,7 +35,8 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
     if spec.sidecar.has_identity:
         return
     enabled_fields: dict[str, str] = {}
-    if spec.outbound.mode != "none":
+    has_outbound_rules = spec.outbound.active or spec.outbound.otherwise == "reject" or spec.profile == "istio"
+    if spec.outbound.mode != "none" and has_outbound_rules:
         enabled_fields["outbound.mode"] = spec.outbound.mode
     if spec.dns.capture != "off":
         enabled_fields["dns.capture"] = spec.dns.capture
@@ -72,32 +75,69 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
         )
 
 
+def used_marks(spec: Spec) -> set[str]:
+    """Return the keys of ``marks`` whose values appear in the spec's rules."""
+    inbound = spec.inbound
+    keys = set()
+    if (inbound.active or inbound.udp_active) and (inbound.mode == "tproxy" or inbound.original_source):
+        keys.add("inbound")
+    if inbound.mode == "tproxy" and (inbound.active or spec.profile == "istio"):
+        keys.update(("inbound", "outbound"))
+    if spec.outbound.mode == "tproxy":
+        keys.update(("inbound", "connection"))
+    if spec.outbound.otherwise == "reject":
+        keys.add("outbound")
+    if spec.has_return_path:
+        keys.add("inbound")
+    if spec.routing.reply_macs:
+        keys.add("connection")
+    return keys
+
+
 def _check_marks(spec: Spec) -> Iterator[Conflict]:
-    """Require all marks to fit in ``marks.mask`` and to differ from each other."""
-    marks = spec.marks
-    mask = marks.mask
-    marks_by_path = {
-        "sidecar.mark": spec.sidecar.mark,
-        "marks.inbound": marks.inbound,
-        "marks.outbound": marks.outbound,
-    }
-    uses_connection_mark = spec.outbound.mode == "tproxy" or spec.routing.reply_macs
-    marks_by_path["marks.connection"] = marks.connection if uses_connection_mark else None
-    for path, mark in marks_by_path.items():
-        if mark is not None and mark & ~mask & FULL_MASK:
-            hint = f"use only bits from {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
-            yield Conflict(path, f"mark {mark:#x} has bits outside marks.mask", hint, involved=(path, "marks.mask"))
-    for path, other_path in (
-        ("sidecar.mark", "marks.inbound"),
-        ("sidecar.mark", "marks.outbound"),
-        ("marks.outbound", "marks.inbound"),
-        *(("marks.connection", other) for other in ("sidecar.mark", "marks.inbound", "marks.outbound")),
-    ):
-        mark = marks_by_path[path]
-        other_mark = marks_by_path[other_path]
-        if mark is not None and other_mark is not None and mark & mask == other_mark & mask:
-            message = f"mark {mark:#x} is the same as {other_path} once marks.mask is applied"
-            yield Conflict(path, message, "use a different mark", involved=(path, other_path, "marks.mask"))
+    """Require the marks to fit in ``marks.mask`` and to differ from each other, except for unused defaults."""
+    mask = spec.marks.mask
+    marks = _marks_to_check(spec)
+    spare_numbers = (number for number in spec.marks.spare_numbers() if number != spec.sidecar.mark)
+    for path, mark in marks.items():
+        if not mark & ~mask & FULL_MASK:
+            continue
+        message = f"mark {mark:#x} has bits outside marks.mask"
+        hint = f"use only bits from {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
+        if mark == DEFAULT_MARKS.get(path):
+            message = f"the rules need this mark, and its default {mark:#x} has bits outside marks.mask"
+            spare = next(spare_numbers, None)
+            hint = f"set it, for example to {spare:#x}" if spare else "add a bit to the mask, and set the mark to it"
+        yield Conflict(path, message, hint, involved=(path, "marks.mask"))
+    fitting = [(path, mark) for path, mark in marks.items() if not mark & ~mask]
+    for index, (path, mark) in enumerate(fitting):
+        for other_path, other_mark in fitting[:index]:
+            if mark == other_mark:
+                message = f"mark {mark:#x} is the same as {other_path} once marks.mask is applied"
+                yield Conflict(path, message, "use a different mark", involved=(path, other_path, "marks.mask"))
+
+
+def _marks_to_check(spec: Spec) -> dict[str, int]:
+    """Return the marks that must be valid, by the path of their field."""
+    used_keys = used_marks(spec)
+    marks = {}
+    for key, mark in (("inbound", spec.marks.inbound), ("outbound", spec.marks.outbound)):
+        if key in used_keys or mark != DEFAULT_MARKS[f"marks.{key}"]:
+            marks[f"marks.{key}"] = mark
+    if spec.sidecar.mark is not None:
+        marks["sidecar.mark"] = spec.sidecar.mark
+    if "connection" in used_keys:
+        marks["marks.connection"] = spec.marks.connection
+    return marks
+
+
+def _tunnel_listener(spec: Spec) -> int | None:
+    """Return the port on which the proxy accepts tunnels, if any. Only Istio's proxy listens on the default."""
+    inbound = spec.inbound
+    is_for_istio = spec.profile == "istio" or inbound.has_istio_proxy
+    if inbound.active and (is_for_istio or inbound.tunnel_port != TUNNEL_PORT):
+        return inbound.tunnel_port
+    return None
 
 
 def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
@@ -108,8 +148,8 @@ def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
         listeners.append(("inbound.port", spec.inbound.port, ("inbound.mode", "inbound.ports")))
         # An inbound port range may include the tunnel port, as the usual 15006-15009 does. That is harmless, because
         # tunnel traffic is excluded before the redirect.
-        if spec.inbound.tunnel_port is not None and spec.inbound.port.is_single:
-            listeners.append(("inbound.tunnelPort", spec.inbound.tunnel_port, ("inbound.mode",)))
+        if (tunnel_port := _tunnel_listener(spec)) and spec.inbound.port.is_single:
+            listeners.append(("inbound.tunnelPort", tunnel_port, ("inbound.mode",)))
     if spec.outbound.active:
         listeners.append(("outbound.port", spec.outbound.port, ("outbound.mode", "outbound.cidrs")))
         if spec.outbound.udp_port not in (None, spec.outbound.port):  # TCP and UDP may share a port number
@@ -178,8 +218,8 @@ def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
     """Reject the proxy's own ports in ``outbound.loopbackPorts``. Intercepting them would create a loop."""
     proxy_ports = {
         "inbound.port": spec.inbound.port if spec.inbound.active else None,
-        "inbound.tunnelPort": spec.inbound.tunnel_port if spec.inbound.active else None,
-        "outbound.port": spec.outbound.port,
+        "inbound.tunnelPort": _tunnel_listener(spec),
+        "outbound.port": spec.outbound.port if spec.outbound.active else None,
         "outbound.udpPort": spec.outbound.udp_port,
         "dns.port": spec.dns.port if spec.dns.capture != "off" else None,
     }

@@ -100,6 +100,9 @@ class Decoder:
             self._report(line, "kind", f"a {HOST_KIND} cannot be used for a pod", hint)
             return Spec()
         spec = with_host_defaults(self.decode_kind(SPEC, root, KIND, kinds), self.key_lines.keys())
+        cannot_keep_source = spec.profile == "istio" and spec.inbound.mode == "redirect"
+        if cannot_keep_source and "inbound.originalSource" not in self.key_lines:
+            spec = replace(spec, inbound=replace(spec.inbound, original_source=False))
         if len(self.problems) < MAX_PROBLEMS:
             self.report_conflicts(find_conflicts(spec, check_lengths=False))  # checked while decoding
         return spec
@@ -168,6 +171,8 @@ class Decoder:
                 return self._decode_scalar(field.shape.scalar_type, node, path)
 
     def _decode_section(self, section: Section, node: Node, path: str) -> object:
+        if section.is_embedded:
+            return section.factory(node)
         if isinstance(node, Scalar) and node.is_null:
             return section.factory()  # an empty section uses all defaults
         if not isinstance(node, Mapping):

@@ -351,8 +351,14 @@ PASSTHROUGH = (
 )
 
 MARKS = (
-    Field("inbound", SingleValue(MARK), "Mark for inbound connections. Must fit in marks.mask."),
-    Field("outbound", SingleValue(MARK), "Mark for outbound connections. Must fit in marks.mask."),
+    Field(
+        "inbound", SingleValue(MARK), "Mark for TPROXY and originalSource. Must fit in marks.mask if either is used."
+    ),
+    Field(
+        "outbound",
+        SingleValue(MARK),
+        "Mark for inbound.mode tproxy and outbound.otherwise reject. Must fit in marks.mask if either is used.",
+    ),
     Field(
         "mask",
         SingleValue(MARK),

@@ -55,10 +55,14 @@ class ScalarList:
 
 @value
 class Section:
-    """The shape of a mapping. ``factory`` builds an object from its decoded fields, passed as keyword arguments."""
+    """The shape of a mapping. ``factory`` builds an object from its decoded fields, passed as keyword arguments.
+
+    A section that ``is_embedded`` is a document of its own, so ``factory`` gets its node undecoded.
+    """
 
     factory: Callable[..., Any]
     fields: tuple[Field, ...]
+    is_embedded: bool = False
 
 
 @value

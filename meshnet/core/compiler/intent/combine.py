@@ -109,6 +109,7 @@ def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
     unshared = {
         "profile": spec.profile != "meshnet",
         "marks": spec.marks != Marks(),
+        "sidecar.mark": spec.sidecar.mark == spec.marks.inbound,  # a Host may route by that mark
         "routing.table": spec.routing.table != ROUTE_TABLE,
     }
     for field, is_changed in unshared.items():

@@ -306,7 +306,8 @@ def _marks(rules: Selection) -> Marks:
     lowest_bit = mask & -mask
     for field in filterfalse(numbers.__contains__, carriers):
         candidates = [getattr(Marks(), field), *(lowest_bit * factor for factor in range(1, 256))]
-        numbers[field] = next((number for number in candidates if number not in taken and not number & ~mask), 0)
+        fitting = (number for number in candidates if number not in taken and not number & ~mask)
+        numbers[field] = next(fitting, getattr(Marks(), field))  # an unused default needn't fit
         taken.add(numbers[field])
     return Marks(mask=mask, **numbers)
 

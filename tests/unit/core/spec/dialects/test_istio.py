@@ -182,7 +182,7 @@ def test_meshnet_profile() -> None:
         ({"g": "-1"}, "--proxy-gid (-g, PROXY_GID): unknown group (-1): "),
         ({"t": "0"}, "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark out of range (0): "),
         (
-            {"t": "1338"},
+            {"t": "1338", "m": "TPROXY", "b": "*"},
             "--istio-inbound-tproxy-mark (-t, ISTIO_INBOUND_TPROXY_MARK): mark 0x53a is the same as marks.inbound",
         ),
         (
