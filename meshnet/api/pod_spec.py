@@ -11,6 +11,7 @@ from typing import Any
 from meshnet.cni.plugin.spec_annotation import MAX_LENGTH, SPEC_ANNOTATION, parse_spec_annotation
 from meshnet.core.model.errors import SpecError
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.names import SPEC_VARIABLE
 from meshnet.core.model.spec import Profile, Spec
 from meshnet.core.model.text import printable
 from meshnet.core.spec.dialects.istio import ignored_item_warnings
@@ -25,12 +26,14 @@ from meshnet.core.spec.dialects.istio_options import RULE_OPTIONS
 from meshnet.core.spec.dialects.load import address_facts, load_istio_pod, parse_yaml, with_file_name
 from meshnet.core.spec.dialects.settings import SettingsReader
 from meshnet.core.spec.load import load_text
-from meshnet.init.flags import build_spec, parse_settings
+from meshnet.init.flags import Settings, build_spec, parse_settings
 
 Warn = Callable[[str], None]
 
 ISTIO_IMAGE = re.compile(r"(^|/)proxyv2($|[:@])")
 VARIABLE_REFERENCE = re.compile(r"\$\((\w+)\)")
+HIDDEN_SPEC = "\0"
+"""Stands for a MESHNET_SPEC from a ConfigMap or a Secret. No real variable can have this value."""
 RULE_VARIABLES = {
     *MESHNET_VARIABLES.values(),
     *(name for option in RULE_OPTIONS for name in (option.variable, *option.extra_variables)),
@@ -169,6 +172,8 @@ def _read_container(reader: SettingsReader, container: dict[Any, Any], prefix: s
             variables[name] = "" if entry.get("value") is None else str(entry["value"])
             continue
         variables.pop(name, None)  # the last definition wins, as in Kubernetes
+        if name == SPEC_VARIABLE:
+            variables[name] = HIDDEN_SPEC
         if name in RULE_VARIABLES:
             hidden_settings.append(f"the valueFrom of {name}")
     words = [str(word) for key in ("command", "args") for word in reader.get_list(container, key, prefix, "strings")]
@@ -187,20 +192,27 @@ def _container_spec(container: _InitContainer, facts: Facts, profile: Profile | 
     warnings = [f"{name} is ignored, because only the container gets its value" for name in container.hidden_settings]
     variables = dict(container.variables)
     if container.writes_rules and ISTIO_IMAGE.search(container.image):
-        for name in MESHNET_VARIABLES.values():
+        for name in (*MESHNET_VARIABLES.values(), SPEC_VARIABLE):
             if variables.pop(name, ""):
                 warnings.append(f"Istio's own image ignores {name}; use meshnet's image for this container")
     arguments = _expand_references(arguments, container.variables)
-    if profile:
-        arguments.append(f"--profile={profile}")
     try:
         settings = parse_settings(arguments, variables)
-        spec = build_spec(settings, facts)
+        if profile and not settings.has_spec:
+            settings = parse_settings([*arguments, f"--profile={profile}"], variables)
+        spec = _carried_spec(settings, profile) if settings.has_spec else build_spec(settings, facts)
     except SpecError as error:
         raise SpecError([f"{location}: {problem}" for problem in error.problems]) from None
     for warning in (*warnings, *settings.warnings, *ignored_item_warnings(settings.options)):
         warn(f"{location}: {warning}")
     return spec
+
+
+def _carried_spec(settings: Settings, profile: Profile | None) -> Spec:
+    """Return the spec in a container's MESHNET_SPEC. A path in a manifest is never opened on this machine."""
+    if settings.spec_file or settings.spec_text == HIDDEN_SPEC:
+        raise SpecError("its spec is not in the manifest: pass the spec's file instead")
+    return _require_profile(load_text(settings.spec_text, SPEC_VARIABLE), profile)
 
 
 def _expand_references(words: list[str], variables: dict[str, str]) -> list[str]:

@@ -20,6 +20,7 @@ from meshnet.core.model.errors import SpecError, UsageError
 from meshnet.core.model.host_spec import AnySpec, HostSpec, ListFile
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
+from meshnet.core.spec import nodes
 
 File = str | PathLike[str]
 Document = Mapping[str, Any]
@@ -98,7 +99,14 @@ def parse_spec(text: str, name: str) -> AnySpec:
     """Load a spec of either kind from the result of ``read_text``. List files are relative to the file ``name``."""
     from meshnet.core.spec.load import load_any
 
-    return load_any(text, name, partial(read_list, spec_directory(name)), _find_id)
+    return load_any(text, name, partial(read_list, spec_directory(name)), find_id)
+
+
+def decode_spec_fields(root: nodes.Mapping, name: str) -> AnySpec:
+    """Like ``parse_spec``, for a parsed part of the file ``name``, which may omit ``apiVersion`` and ``kind``."""
+    from meshnet.core.spec.load import decode_any, with_header
+
+    return decode_any(with_header(root), name, partial(read_list, spec_directory(name)), find_id)
 
 
 def load_spec(source: Document | File) -> AnySpec:
@@ -108,10 +116,11 @@ def load_spec(source: Document | File) -> AnySpec:
     if not isinstance(source, Mapping):
         return parse_spec(*read_text(source, "spec"))
     # With no file to be relative to, the paths must not depend on who reads them later, such as watch.
-    return with_absolute_lists(load_mapping(source, "spec", partial(read_list, Path()), _find_id))
+    return with_absolute_lists(load_mapping(source, "spec", partial(read_list, Path()), find_id))
 
 
-def _find_id(account: str, name: str) -> int | None:
+def find_id(account: str, name: str) -> int | None:
+    """Return the id of a "user" or a "group" on this machine, or None."""
     try:
         return pwd.getpwnam(name).pw_uid if account == "user" else grp.getgrnam(name).gr_gid
     except KeyError:

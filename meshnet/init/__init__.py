@@ -1,1 +1,1 @@
-"""``meshnet-init``, the init container, which takes the flags and variables of istio-iptables."""
+"""``meshnet-init``, the init container, which takes a spec, or the flags and variables of istio-iptables."""

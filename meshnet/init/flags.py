@@ -7,6 +7,7 @@ from typing import Any
 
 from meshnet.core.model.errors import InvalidValue, SpecError
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.names import SPEC_VARIABLE
 from meshnet.core.model.plan import BackendOption
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
@@ -32,7 +33,14 @@ from meshnet.core.spec.dialects.istio_options import (
     parse_go_bool,
 )
 
+SPEC_OPTION = Option(
+    "spec",
+    "",
+    "value",
+    f"Load the rules of this spec file, or - for standard input. {SPEC_VARIABLE} can hold the spec's text instead.",
+)
 MESHNET_OPTIONS: tuple[Option, ...] = (
+    SPEC_OPTION,
     Option(
         "profile",
         "",
@@ -63,6 +71,9 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
     Option("version", "V", "bool", "Show the version and exit."),
 )
 OPTIONS: tuple[Option, ...] = (*ALL_OPTIONS, *MESHNET_OPTIONS)
+RULE_OPTION_NAMES = frozenset((*(option.name for option in RULE_OPTIONS), *MESHNET_VARIABLES))
+"""The options that describe rules, which a spec does too."""
+
 LOGGING_OPTIONS = (
     Option("log_as_json", "", "bool", ""),
     *(Option(f"log_{name}", "", "value", "") for name in ("output_level", "target", "caller", "stacktrace_level")),
@@ -95,12 +106,24 @@ class Settings:
     """The options that were set, by name. As in istio-iptables, flags override environment variables.
 
     ``is_injected`` is true for the command line that Istio's injector writes, whose proxy is Istio's.
-    ``warnings`` are about the settings that are ignored.
+    ``warnings`` are about the settings that are ignored. ``spec_text`` is the value of MESHNET_SPEC, if that variable
+    describes the rules.
     """
 
     options: Mapping[str, OptionValue]
     is_injected: bool = False
     warnings: tuple[str, ...] = ()
+    spec_text: str = ""
+
+    @property
+    def spec_file(self) -> str:
+        """The value of ``--spec``, or "" without that flag."""
+        return self.options["spec"].text if "spec" in self.options else ""
+
+    @property
+    def has_spec(self) -> bool:
+        """Whether a spec describes the rules, instead of the options."""
+        return bool(self.spec_file or self.spec_text)
 
     def label(self, name: str) -> str:
         """Return the flag or the variable that set one of meshnet's own options."""
@@ -132,7 +155,16 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     is_injected = bool(arguments) and arguments[0] == "istio-iptables"
     flags = arguments[1:] if is_injected else arguments
     options = _options_from_environment(environment) | _options_from_flags(flags)
+    spec_text = environment.get(SPEC_VARIABLE, "")
     warnings = []
+    if "spec" in options:
+        spec_text = ""
+        for name in _rule_options(options):  # only variables are left, and a flag overrides those
+            setting = options.pop(name)
+            warnings.append(f"{setting.label} is ignored, because --spec describes the rules")
+    elif spec_text and (names := _rule_options(options)):
+        spec_text = ""
+        warnings.append(f"{SPEC_VARIABLE} is ignored, because {options[names[0]].label} describes the rules")
     # Only a variable can still be invalid here, and istio-iptables starts with such a variable.
     for name in _invalid_booleans(options):
         setting = options[name]
@@ -141,7 +173,12 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         options[name] = OptionValue("false", setting.label)
     if is_injected:
         warnings += istio_proxy_warnings(options)
-    return Settings(options, is_injected, tuple(warnings))
+    return Settings(options, is_injected, tuple(warnings), spec_text)
+
+
+def _rule_options(options: Mapping[str, OptionValue]) -> list[str]:
+    """Return the names of those options that describe rules."""
+    return [name for name in options if name in RULE_OPTION_NAMES]
 
 
 def _options_from_flags(flags: Sequence[str]) -> dict[str, OptionValue]:
@@ -155,9 +192,18 @@ def _options_from_flags(flags: Sequence[str]) -> dict[str, OptionValue]:
             options[option.name] = OptionValue(text, option.label)
     for name, error in _invalid_booleans(options).items():
         problems.append(f"{options[name].label}: {error}")
+    if "spec" in options:
+        problems += _problems_beside_spec(options)
     if problems:
         raise SpecError(problems)
     return options
+
+
+def _problems_beside_spec(flags: Mapping[str, OptionValue]) -> Iterator[str]:
+    if not flags["spec"].text:
+        yield "--spec: missing value: pass the path of a spec file"
+    for name in _rule_options(flags):
+        yield f"{flags[name].label}: cannot be combined with --spec: remove the flag, and set this in the spec"
 
 
 def _options_from_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
@@ -186,7 +232,7 @@ def _invalid_booleans(options: Mapping[str, OptionValue]) -> dict[str, InvalidVa
 
 
 def build_spec(settings: Settings, facts: Facts, id_lookup: IdLookup = EMPTY_LOOKUP) -> Spec:
-    """Return the spec for a namespace with these facts. Raises SpecError listing every invalid option."""
+    """Return the spec that the options describe for a namespace. Raises SpecError listing every invalid option."""
     profile = requested_profile(settings.options)
     spec = spec_from_options(settings.options, profile=profile, id_lookup=id_lookup)
     if profile == "meshnet" and not settings.is_injected:
@@ -252,8 +298,8 @@ def help_lines() -> Iterator[str]:
     yield from (
         "Usage: meshnet-init [FLAGS]",
         "",
-        "Install the rules that redirect a pod's traffic to its sidecar. Accepts the same flags and environment",
-        "variables as istio-iptables. It is safe to run again: the rules are replaced only if they need to change.",
+        "Install the rules that redirect a pod's traffic to its sidecar. Takes a spec, or the same flags and",
+        "environment variables as istio-iptables. It is safe to run again: only rules that differ are replaced.",
         "",
     )
     for title, options in (
@@ -268,12 +314,13 @@ def help_lines() -> Iterator[str]:
     yield from (
         "Exit codes:",
         "  0    success",
-        "  2    invalid flag or value",
+        "  2    invalid flag, value or spec",
         "  3    the kernel, iptables or nft reported an error",
         "  4    permission denied, or not supported on this system",
         "  126  validation failed: connections aren't redirected",
         "",
         "Examples:",
+        "  meshnet-init --spec pod.yaml",
         "  meshnet-init -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020",
         "  meshnet-init -m TPROXY -i '*' -b '*' --profile meshnet --print-spec",
         "  meshnet-init --cleanup-only",
@@ -283,6 +330,8 @@ def help_lines() -> Iterator[str]:
 def _option_help(option: Option) -> Iterator[str]:
     short = f"-{option.short}, " if option.short else "    "
     placeholder = {"bool": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
+    if option is SPEC_OPTION:
+        placeholder = " FILE"
     yield f"  {short}--{option.name}{placeholder}"
     description = option.description
     if option.name in VARIABLE_BY_OPTION:

@@ -1,4 +1,4 @@
-"""``meshnet-init``, a drop-in replacement for istio-iptables in a pod's init container.
+"""``meshnet-init``, which loads a pod's rules in an init container, from a spec or the flags of istio-iptables.
 
 It runs every time a pod starts, so it avoids click.
 """
@@ -9,7 +9,7 @@ import grp
 import os
 import pwd
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from meshnet import __version__
@@ -19,8 +19,10 @@ from meshnet.core.kernel.facts import gather_facts
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities, open_namespace
 from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError, describe_error
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.names import SPEC_VARIABLE
 from meshnet.core.model.plan import ChangeSet, Observed
 from meshnet.core.model.ports import parse_port
+from meshnet.core.model.spec import Spec
 from meshnet.core.reconciler.reconcile import reconcile
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.core.render.plan import render
@@ -129,7 +131,7 @@ def _dispatch(settings: Settings) -> int:
 
 
 class _Request:
-    """The user's settings and the spec that is built from them.
+    """The user's settings and their spec, which is loaded at once, or else built from the options.
 
     ``build_spec`` sets ``spec`` and ``facts`` (properties of the namespace, such as its address families). It is a
     separate step so that, to save time, it can run while iptables-save reads the current rules.
@@ -137,25 +139,52 @@ class _Request:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
+        if settings.has_spec:
+            self.spec = _load_spec(settings)
 
     def build_spec(self, facts: Facts) -> None:
         """Build ``self.spec`` from the user's settings and the namespace's properties (``facts``)."""
         self.facts = facts
+        if self.settings.has_spec:
+            return
         self.spec = build_spec(self.settings, facts, IdLookup(_look_up_uid, _look_up_gid))
         if facts.global_ipv6 and self.spec.families == (4,):
             _log("note: only IPv4 is intercepted; use --dual-stack (ISTIO_DUAL_STACK) to intercept IPv6 too")
 
     def print_warnings(self) -> None:
-        """Print a warning for each ignored setting, and each known problem of the istio profile in this spec."""
-        for line in ignored_item_warnings(self.settings.options):
+        """Print a warning for each ignored setting, each known bug of the istio profile, and rules without effect."""
+        warnings = self._spec_warnings() if self.settings.has_spec else self._option_warnings()
+        for line in warnings:
             _log(f"warning: {line}")
-        for line in known_bug_warnings(self.spec, is_injected=self.settings.is_injected):
-            _log(f"warning: {line}")
+
+    def _spec_warnings(self) -> Iterator[str]:
+        yield from known_bug_warnings(self.spec, fix="set profile to meshnet in the spec")
+        if not self.spec.intercepts_anything:
+            yield "nothing is intercepted: the spec selects no inbound, outbound or DNS traffic"
+
+    def _option_warnings(self) -> Iterator[str]:
+        yield from ignored_item_warnings(self.settings.options)
+        yield from known_bug_warnings(self.spec, is_injected=self.settings.is_injected)
         if self.spec.dns.capture == "resolvers" and not (self.spec.dns.resolvers or self.facts.resolvers):
-            _log(
-                f"warning: DNS capture is disabled because {self.facts.resolvers_from} lists no name servers; "
+            yield (
+                f"DNS capture is disabled because {self.facts.resolvers_from} lists no name servers; "
                 "use --capture-all-dns to capture queries to any server"
             )
+        if not self.spec.intercepts_anything:
+            yield "nothing is intercepted: pass a spec with --spec FILE, or select traffic with -b '*' and -i '*'"
+
+
+def _load_spec(settings: Settings) -> Spec:
+    """Return the spec of --spec or MESHNET_SPEC. Raises UsageError if it is unreadable, and SpecError if invalid."""
+    from meshnet.core.kernel.process.site_packages import make_importable
+    from meshnet.core.spec.load import load_text
+    from meshnet.host.user_files import find_id, read_text
+
+    make_importable("yaml")
+    if settings.spec_file:
+        text, name = read_text(settings.spec_file, "spec")
+        return load_text(text, name, find_id)
+    return load_text(settings.spec_text, SPEC_VARIABLE, find_id)
 
 
 def _print_spec(request: _Request, namespace_ref: NamespaceRef) -> None:
@@ -299,7 +328,7 @@ def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str
         elif output_format == "text":
             print(f"validated, IPv{result.family}: {result.message}")
     if not validation.families:
-        _log("note: nothing to validate: with these flags, the test connection would not be intercepted")
+        _log("note: nothing to validate: with these settings, the test connection would not be intercepted")
     if not validation.redirected:
         _log(f"next: {VALIDATION_HINT}")
     outcomes = [

@@ -29,14 +29,20 @@ from meshnet.cni.install.placement import find_paths
 from meshnet.cni.install.pod_values import parse_pod_values
 from meshnet.cni.install.python_plugin import python_plugin
 from meshnet.cni.plugin.config import BACKENDS
-from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK, NotReady
+from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK, NotReady, UsageError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.names import SIDECAR_ID
+from meshnet.core.model.spec import Spec
 from meshnet.core.spec.dialects.istio import IdLookup
+from meshnet.core.spec.load import load_text
+from meshnet.core.spec.warnings import ineffective_warnings
 from meshnet.host.user_files import reject_double_stdin
 from meshnet.init.flags import build_spec, parse_settings, validate_choices
+from meshnet.kube.inject.containers import require_no_lookups
 
 IMAGE = f"meshnet:{__version__}"
+MAX_VARIABLE_BYTES = 130_000
+"""Linux starts no program with a variable of more than 128 KiB."""
 
 path_options = with_options(
     click.option(
@@ -59,7 +65,11 @@ install_options = with_options(
     click.option(
         "--packed", metavar="DIR", default="", help="Copy the plugin from this directory, built by `make cni-binary`."
     ),
-    click.option("--entry", metavar="FILE", help='JSON file with the plugin configuration, without the "type" key.'),
+    click.option(
+        "--entry",
+        metavar="FILE",
+        help='A spec for every container, or a JSON file with the plugin configuration, without the "type" key.',
+    ),
     network_option,
 )
 ready_file_option = click.option(
@@ -96,7 +106,7 @@ def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> i
     Examples:
       meshnet cni install --dry-run
       meshnet cni install --entry entry.json
-      meshnet cni install --network podman
+      meshnet cni install --network podman --entry pod.yaml
       meshnet cni install --packed dist/meshnet-cni --profile k3s --wait 120
     """
     installer = Installer(_desired_state(**options), output.print_log)
@@ -266,7 +276,7 @@ def repair(
     show_default=True,
     help="Kubernetes platform. Selects the CNI directories on the nodes. openshift installs through Multus.",
 )
-@click.option("--interception", metavar="FILE", help="YAML or JSON file with default spec fields for all pods.")
+@click.option("--interception", metavar="FILE", help="A spec, or some of its fields, as the defaults for Istio's pods.")
 @click.option(
     "--exclude-namespace",
     multiple=True,
@@ -355,24 +365,49 @@ def manifests(
 
 @click.command(name="init-container", context_settings={"ignore_unknown_options": True})
 @click.option("--image", default=IMAGE, show_default=True, help="The meshnet image, built from scripts/Containerfile.")
+@click.option("--spec", "spec_file", metavar="FILE", help="The pod's spec. The container carries a copy of it.")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 @output_option
-def init_container(image: str, flags: tuple[str, ...], output_format: str) -> int:
+def init_container(image: str, flags: tuple[str, ...], output_format: str, spec_file: str | None = None) -> int:
     """Print a Pod fragment with an init container that sets up interception.
 
-    FLAGS are passed to meshnet-init. Put them after "--".
+    The rules come from --spec, or from the FLAGS of istio-iptables. FLAGS are passed to meshnet-init. Put them after
+    "--".
 
     \b
-    Example:
+    Examples:
+      meshnet init-container --spec pod.yaml
       meshnet init-container -- -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020
     """
-    # Validate the flags now, so that a mistake does not first show up as a pod that fails to start.
-    settings = parse_settings(flags, environment={})
+    # Validate everything now, so that a mistake does not first show up as a pod that fails to start.
+    if parse_settings(flags, environment={}).spec_file:
+        raise UsageError("the container won't have the file that --spec names", 'put --spec before "--"')
+    spec_flags = () if spec_file is None else ("--spec", spec_file)
+    settings = parse_settings((*flags, *spec_flags), environment={})
     validate_choices(settings)
-    spec = build_spec(settings, Facts(), IdLookup(_placeholder_id, _placeholder_id))
-    fragment = build_fragment(image, list(flags), needs_node_ips=spec.inbound.excludes_node)
+    if settings.spec_file:
+        spec, text = _read_container_spec(settings.spec_file)
+    else:
+        spec = build_spec(settings, Facts(), IdLookup(_placeholder_id, _placeholder_id))
+        text = ""
+    if not spec.intercepts_anything:
+        output.print_log("warning: this container intercepts nothing: pass a --spec that selects some traffic")
+    fragment = build_fragment(image, list(flags), needs_node_ips=spec.inbound.excludes_node, spec_text=text)
     output.print_result(fragment, output_format, output.yaml_text([fragment]))
     return EXIT_OK
+
+
+def _read_container_spec(file: str) -> tuple[Spec, str]:
+    """Return a spec and its text, and print its warnings. Raises an error if the container couldn't load it."""
+    text, name = read_text(file, "spec")
+    spec = load_text(text, name)
+    require_no_lookups(spec)
+    if len(text.encode()) > MAX_VARIABLE_BYTES:
+        hint = "mount it from a ConfigMap, and run meshnet-init --spec FILE"
+        raise UsageError(f"{name} is too large for an environment variable", hint)
+    for warning in ineffective_warnings(spec):
+        output.print_log(f"warning: {warning}")
+    return spec, text.removeprefix("\ufeff").replace("\r\n", "\n")
 
 
 def _placeholder_id(name: str) -> int:

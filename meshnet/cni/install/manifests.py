@@ -34,6 +34,7 @@ from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.core.kernel.netns import NETNS_DIRECTORIES
 from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES
 from meshnet.core.model.facts import NODE_VARIABLE
+from meshnet.core.model.names import SPEC_VARIABLE
 
 NAME = "meshnet-cni"
 AGENT_ACCOUNT = f"{NAME}-agent"
@@ -163,11 +164,19 @@ def uninstall_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
     return [*account_objects, {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec}]
 
 
-def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = False) -> dict[str, Any]:
+def init_container(
+    image: str, arguments: list[str], *, needs_node_ips: bool = False, spec_text: str = ""
+) -> dict[str, Any]:
     """Return a Pod fragment with an init container that runs ``meshnet-init`` with minimal capabilities.
 
     With ``needs_node_ips``, the container gets the node's addresses from ``status.hostIPs`` (Kubernetes 1.29 or later).
     """
+    variables = []
+    if needs_node_ips:
+        variables.append(_env_from_field(NODE_VARIABLE, "status.hostIPs"))
+    if spec_text:
+        escaped_text = spec_text.replace("$", "$$")  # the kubelet would expand $(NAME)
+        variables.append({"name": SPEC_VARIABLE, "value": escaped_text})
     security = {
         "runAsUser": 0,
         "runAsGroup": 0,
@@ -182,7 +191,7 @@ def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = F
         "image": image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["meshnet-init", *arguments],
-        **({"env": [_env_from_field(NODE_VARIABLE, "status.hostIPs")]} if needs_node_ips else {}),
+        **({"env": variables} if variables else {}),
         "securityContext": security,
         "resources": _resources("10m", "64Mi"),
         # iptables-legacy needs a lock file in /run, and the root file system is read-only.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from typing import Any
 
 from meshnet.cni.install import multus
@@ -20,7 +21,11 @@ from meshnet.core.kernel.process.run import SBIN, run
 from meshnet.core.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError, describe_error
 from meshnet.core.spec.dialects.load import parse_yaml
 from meshnet.core.spec.jsontext import encode
-from meshnet.core.spec.load import load_data
+from meshnet.core.spec.load import decode_interception, load_data, with_header
+from meshnet.core.spec.nodes import NO_LINE, ListNode, Mapping, Node
+from meshnet.core.spec.tree import parse_tree
+
+NUMBER = re.compile(r"0|[1-9][0-9]*|0x[0-9a-fA-F]+")
 
 STATUS_VERSION = "1.1.0"
 """The CNI version that introduced STATUS."""
@@ -30,11 +35,14 @@ BUNDLED_TOOL_DIRS = {"k3s": ("/var/lib/rancher/k3s/data/current/bin/aux",)}
 
 
 def parse_entry(text: str, source: str) -> dict[str, Any]:
-    """Parse and validate the JSON entry that configures the plugin in a CNI network.
+    """Parse and validate the JSON entry that configures the plugin in a CNI network, or build one from a spec.
 
     ``source`` names the file in error messages. Raises SpecError for an invalid entry, which would stop all pods from
     starting if it were installed.
     """
+    root = _parse_nodes(text, source)
+    if _has_header(root):
+        return {"interception": parse_spec_fields(text, source)}
     try:
         entry = decode_config(text.encode())
         # Use placeholders for the keys that the runtime and the installer add later.
@@ -44,15 +52,61 @@ def parse_entry(text: str, source: str) -> dict[str, Any]:
         parse_config("ADD", full_config)
     except CniError as error:
         raise SpecError([f"{source}: {error}"]) from None
-    load_data(entry.get("interception") or {}, f"{source}: interception")  # validates the spec
+    if isinstance(fields := root.get("interception"), Mapping):
+        decode_interception(with_header(fields), source)  # its errors have line numbers
+    load_data(entry.get("interception") or {}, f"{source}: interception")  # as the plugin will read it
     return entry
 
 
 def parse_spec_fields(text: str, source: str) -> dict[str, Any]:
-    """Parse the fields of a spec from YAML or JSON. Raises SpecError, naming ``source``, if they are invalid."""
-    fields: dict[str, Any] = parse_yaml(text, source, "spec", convert_scalars=True)
-    load_data(fields, f"{source}: interception")  # called only to validate the fields
+    """Return a spec, or some of its fields, as JSON data. Raises SpecError, naming ``source``, if they are invalid."""
+    root = parse_tree(text, source)
+    try:
+        decode_interception(with_header(root), source)
+    except SpecError:
+        if not _has_header(root) and (values := _read_like_helm(text)):
+            return values
+        raise
+    return dict(_to_data(root))
+
+
+def _parse_nodes(text: str, source: str) -> Mapping:
+    """Return the nodes of an entry or a spec. Errors in JSON are left to the plugin's own parser."""
+    try:
+        return parse_tree(text, source)
+    except SpecError:
+        if text.lstrip()[:1] in ("", "{", "["):
+            return Mapping(NO_LINE, [])
+        raise
+
+
+def _has_header(root: Mapping) -> bool:
+    return bool(root.get("apiVersion") or root.get("kind"))
+
+
+def _read_like_helm(text: str) -> dict[str, Any]:
+    """Return fields that are valid as the chart's values, whose YAML has ``yes`` and merge keys, or else {}."""
+    try:
+        fields: dict[str, Any] = parse_yaml(text, "", "spec", convert_scalars=True)
+        load_data(fields, "")
+    except SpecError:
+        return {}
     return fields
+
+
+def _to_data(node: Node) -> Any:
+    """Convert a part of a valid spec to JSON data with the same meaning. PyYAML would turn ``off`` into false."""
+    if isinstance(node, Mapping):
+        return {_to_data(key): _to_data(child) for key, child in node.entries}
+    if isinstance(node, ListNode):
+        return [_to_data(item) for item in node.items]
+    if node.is_null:
+        return None
+    if node.unquoted and node.text.lower() in ("true", "false"):
+        return node.text.lower() == "true"
+    if node.unquoted and NUMBER.fullmatch(node.text):
+        return int(node.text, 0)
+    return node.text
 
 
 def injector_notes(interception: dict[str, Any]) -> list[str]:

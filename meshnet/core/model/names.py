@@ -106,6 +106,9 @@ wg-quick's own marks have 0xC000 there.
 PORT_MARK = 0x580
 PORT_MARK_COUNT = 64
 
+SPEC_VARIABLE = "MESHNET_SPEC"
+"""Holds a spec's text, for a container that has no file."""
+
 SIDECAR_ID = 1337
 
 # Source addresses that the sidecar binds to forward an inbound connection. They identify it as already proxied.

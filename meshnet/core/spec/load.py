@@ -14,7 +14,7 @@ from meshnet.core.model.value import replace
 from meshnet.core.spec.decode import Decoder, IdFinder, is_meant_as_host
 from meshnet.core.spec.document import to_document
 from meshnet.core.spec.fields import HEADER, HOST_KIND, KIND
-from meshnet.core.spec.nodes import NO_LINE, Mapping, Scalar, describe_node, to_node
+from meshnet.core.spec.nodes import Mapping, Scalar, describe_node, to_node
 from meshnet.core.spec.problem import to_spec_error
 from meshnet.core.spec.shapes import Section
 
@@ -30,15 +30,17 @@ def load_data(data: object, name: str) -> Spec:
 
     Raises SpecError listing every problem. Each message starts with ``name``, as in ``NAME.inbound.port``.
     """
-    tree = _to_tree(data, name)
-    # Add apiVersion and kind if they are missing. If present, they are validated as usual.
-    present_keys = {key.text for key, _ in tree.entries if isinstance(key, Scalar)}
-    header = [(Scalar(NO_LINE, key), Scalar(NO_LINE, text)) for key, text in HEADER.items() if key not in present_keys]
     decoder = Decoder(name)
-    spec = decoder.decode_spec(Mapping(NO_LINE, [*header, *tree.entries]))
+    spec = decoder.decode_spec(with_header(_to_tree(data, name)))
     if decoder.problems:
         raise SpecError([f"{name}.{problem.path}: {problem.message}: {problem.hint}" for problem in decoder.problems])
     return spec
+
+
+def with_header(root: Mapping) -> Mapping:
+    """Return a document with ``apiVersion`` and ``kind`` added, where it lacks them."""
+    missing = [(Scalar(root.line, key), Scalar(root.line, text)) for key, text in HEADER.items() if not root.get(key)]
+    return Mapping(root.line, [*missing, *root.entries])
 
 
 def _to_tree(data: object, name: str) -> Mapping:
@@ -62,37 +64,37 @@ def validate(spec: Spec) -> Spec:
     return replace(load_data(document, "Spec"), source=spec.source)
 
 
-def load_text(text: str, file: str) -> Spec:
+def load_text(text: str, file: str, find_id: IdFinder | None = None) -> Spec:
     """Load an Interception from YAML or JSON text, which may be untrusted.
 
-    Raises SpecError listing every problem. ``file`` is the file name to use in messages.
+    Raises SpecError listing every problem. ``file`` is the file name to use in messages. With ``find_id``, the
+    fields for ids also take names, which are replaced by their ids.
     """
-    return _decode_interception(_parse(text, file), file, KIND)
+    return decode_interception(_parse(text, file), file, KIND, find_id)
 
 
 def load_any(text: str, file: str, read_list: ListReader, find_id: IdFinder | None = None) -> AnySpec:
-    """Like ``load_text``, but also load a Host. ``read_list`` returns the content of its list files.
-
-    With ``find_id``, an Interception's fields for ids also take names, which are replaced by their ids.
-    """
-    return _decode_any(_parse(text, file), file, read_list, find_id)
+    """Like ``load_text``, but also load a Host. ``read_list`` returns the content of its list files."""
+    return decode_any(_parse(text, file), file, read_list, find_id)
 
 
 def load_mapping(document: object, name: str, read_list: ListReader, find_id: IdFinder | None = None) -> AnySpec:
     """Like ``load_any``, for a document that is already parsed. Messages start with ``name`` instead of a line."""
-    spec = _decode_any(_to_tree(document, name), name, read_list, find_id)
+    spec = decode_any(_to_tree(document, name), name, read_list, find_id)
     return replace(spec, source=replace(spec.source, file=""))
 
 
-def _decode_any(root: Mapping, file: str, read_list: ListReader, find_id: IdFinder | None) -> AnySpec:
+def decode_any(root: Mapping, file: str, read_list: ListReader, find_id: IdFinder | None) -> AnySpec:
+    """Like ``load_any``, for a node tree."""
     if not is_meant_as_host(root):
-        return _decode_interception(root, file, f"{KIND} or {HOST_KIND}", find_id)
+        return decode_interception(root, file, f"{KIND} or {HOST_KIND}", find_id)
     from meshnet.core.spec.host import decode_host
 
     return decode_host(root, file, read_list)
 
 
-def _decode_interception(root: Mapping, file: str, kinds: str, find_id: IdFinder | None = None) -> Spec:
+def decode_interception(root: Mapping, file: str, kinds: str = KIND, find_id: IdFinder | None = None) -> Spec:
+    """Like ``load_text``, for a node tree. ``kinds`` is what to suggest for another ``kind``."""
     decoder = Decoder(file, find_id=find_id)
     spec = decoder.decode_spec(root, kinds)
     if decoder.problems:

@@ -42,6 +42,10 @@ class Mapping:
     line: int
     entries: list[tuple[Node, Node]]
 
+    def get(self, name: str) -> Node | None:
+        """Return the first value of a key, or None."""
+        return next((node for key, node in self.entries if isinstance(key, Scalar) and key.text == name), None)
+
 
 Node = Scalar | ListNode | Mapping
 

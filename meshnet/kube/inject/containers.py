@@ -95,9 +95,7 @@ def build_additions(
 ) -> Additions:
     """Return additions without resources. Raises UsageError or SpecError if the pod couldn't start with this spec."""
     ports = _proxy_ports(spec)
-    if spec.outbound.user_names or spec.outbound.cgroups != ALL:
-        message = "user names and cgroups would be looked up outside the application's container"
-        raise UsageError(message, "use numeric ids in outbound.users, and remove outbound.cgroups")
+    require_no_lookups(spec)
     annotation = SPEC_ANNOTATION if cni else INIT_SPEC_ANNOTATION
     text = _spec_json(spec)
     if cni:
@@ -139,6 +137,13 @@ def build_additions(
         ports = (*ports, ENVOY_ADMIN_PORT)
     warnings = (UNCHECKED,) if cni and check_port is None else ()
     return Additions(spec, {annotation: text}, containers, volumes, tuple(dict.fromkeys(ports)), warnings)
+
+
+def require_no_lookups(spec: Spec) -> None:
+    """Raise UsageError if a spec has names that only the application's container could look up."""
+    if spec.outbound.user_names or spec.outbound.cgroups != ALL:
+        message = "user names and cgroups would be looked up outside the application's container"
+        raise UsageError(message, "use numeric ids in outbound.users, and remove outbound.cgroups")
 
 
 def _require_rules(proxy: Object) -> None:

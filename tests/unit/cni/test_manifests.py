@@ -173,8 +173,8 @@ def test_commands_print_valid_manifests(tmp_path: Any) -> None:
     as_json = json.loads(run_cli("cni", "manifests", "-o", "json"))
     assert [item["kind"] for item in as_json["items"]][-1] == "DaemonSet"
     assert yaml.safe_load(run_cli("cni", "manifests", "--uninstall"))["metadata"]["name"] == "meshnet-cni-uninstall"
-    snippet = yaml.safe_load(run_cli("init-container", "--", "-p", "15001", "-m", "TPROXY"))
-    assert snippet["spec"]["initContainers"][0]["command"] == ["meshnet-init", "-p", "15001", "-m", "TPROXY"]
+    snippet = yaml.safe_load(run_cli("init-container", "--", "-b", "8080", "-m", "TPROXY"))
+    assert snippet["spec"]["initContainers"][0]["command"] == ["meshnet-init", "-b", "8080", "-m", "TPROXY"]
 
 
 def test_invalid_settings_are_rejected_before_deployment(tmp_path: Any) -> None:

@@ -191,7 +191,7 @@ def command_lines(draw: st.DrawFn) -> tuple[list[str], dict[str, str]]:
     """Generate (arguments, expected settings). If an option is repeated, its last value wins."""
     args: list[str] = []
     expected: dict[str, str] = {}
-    for option in draw(st.lists(st.sampled_from(OPTIONS), max_size=8)):
+    for option in draw(st.lists(st.sampled_from([option for option in OPTIONS if option.name != "spec"]), max_size=8)):
         text = draw(booleans if option.value_type == "bool" else texts)
         args += draw(st.sampled_from(_spellings(option, text)))
         expected[option.name] = text

@@ -289,7 +289,7 @@ def test_every_setting_has_a_variable(spec, run_init):
     assert spec(IPV4, *pod, "--connect-to", "original", **variables).inbound.connect_to == "original"
     code, out, _ = run_init(MESHNET_CONNECT_TO="there", MESHNET_OUTPUT="json")
     assert (code, json.loads(out)["error"]["lines"][0].partition(":")[0]) == (2, "MESHNET_CONNECT_TO")
-    without_variable = {option.name for option in MESHNET_OPTIONS} - set(VARIABLE_BY_OPTION)
+    without_variable = {option.name for option in MESHNET_OPTIONS} - {*VARIABLE_BY_OPTION, "spec"}
     assert without_variable == {"print-spec", "help", "version"}  # actions, which would leave a pod without rules
 
 

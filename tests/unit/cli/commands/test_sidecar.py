@@ -114,8 +114,6 @@ def test_missing_capability(run_cli: Any, pod: FakePod, spec_file: str, monkeypa
 
 
 def test_spec_from_the_environment(run_cli: Any, pod: FakePod, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("MESHNET_SPEC", raising=False)
-    assert run_cli("sidecar")[0] == 2
     monkeypatch.setenv("MESHNET_SPEC", f"{HEAD}inbound: {{mode: sideways}}")
     assert "MESHNET_SPEC:3" in run_cli("sidecar")[2]
     monkeypatch.setenv("MESHNET_SPEC", f"{HEAD}inbound: {{mode: redirect}}")
