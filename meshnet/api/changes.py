@@ -9,16 +9,18 @@ from functools import partial
 from meshnet.api.compile_result import CompileResult, compile_for_backend
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, require_own_network, with_container
 from meshnet.api.known_specs import SpecFinder
+from meshnet.checks.lockout import lost_ssh_ports
 from meshnet.checks.warnings import apply_with_warnings, preview_with_warnings
 from meshnet.core.compiler.summary import summarise_all
 from meshnet.core.kernel import debug
-from meshnet.core.kernel.netns import open_namespace, require_capabilities
+from meshnet.core.kernel.netns import CURRENT_NAMESPACE, open_namespace, require_capabilities
 from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.core.model import arguments
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import MeshnetError, NamespaceError, UsageError
 from meshnet.core.model.host_spec import AnySpec, HostSpec
 from meshnet.core.model.plan import ChangeSet, Plan
+from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import CLASH_WARNING, Session
 from meshnet.core.reconciler.session import BackendOption as Backend
@@ -119,6 +121,14 @@ def apply(
             with unconfirmed.rollback_unless_confirmed(session, confirm_within, update.affected_names) as limits:
                 changes = _apply(update, tuple(limits), summary, reset=reset_connections)
     return _after_proxies(update, changes, reset=reset_connections)
+
+
+def ssh_ports_at_risk(spec: Spec, backend: Backend) -> list[int]:
+    """Return the ports on which SSH would stop working if this spec were applied to the current namespace."""
+    with Session(CURRENT_NAMESPACE, backend) as session:
+        update = applied_specs.add_specs(session, spec)
+        ports = lost_ssh_ports(update.combined)
+        return ports if ports and not update.preview().empty else []
 
 
 def _after_proxies(update: applied_specs.Update, changes: Changes, *, reset: bool = False) -> Changes:

@@ -85,6 +85,23 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
             yield from _describe_taken(combined, captures, capture, ports)
 
 
+def lost_ssh_ports(combined: CombinedSpecs) -> list[int]:
+    """Return the ports of the SSH servers whose new connections the Interception sends to a missing proxy."""
+    spec = combined.interception
+    if spec is None:
+        return []
+    addresses = [own for own in combined.addresses or FUTURE_ADDRESSES if own.family in combined.intent.families]
+    ports = set()
+    for flow, interface_address in _incoming_flows(combined, filter(_is_ssh, combined.owned_listeners), addresses):
+        prediction = combined.predict(flow)
+        if prediction.spec in combined.hosts:
+            continue
+        for proxy in _proxy_ports(spec, flow, prediction):
+            if not any(_accepts(listener, proxy, interface_address) for listener in combined.listeners):
+                ports.add(flow.port)
+    return sorted(ports)
+
+
 def _for_address(intent: Intent, family: Family, address: int) -> Intent:
     """Return the intent without the captures that miss an address of this host, so that each prediction is quick."""
     flow = Flow("in", family, "tcp", REMOTE_CLIENTS[family], address, port=SSH_PORT, interface="eth0")

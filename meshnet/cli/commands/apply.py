@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import click
 
 import meshnet
-from meshnet.api.changes import MAX_CONFIRM_SECONDS
+from meshnet.api.changes import MAX_CONFIRM_SECONDS, ssh_ports_at_risk
 from meshnet.cli import output
 from meshnet.cli.commands import confirm
 from meshnet.cli.options import (
@@ -26,7 +27,10 @@ from meshnet.cli.options import (
 )
 from meshnet.core.kernel.netns import ContainerPid
 from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
+from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.layout import paragraph
+from meshnet.core.model.plan import BackendOption
+from meshnet.core.model.spec import Spec
 from meshnet.host.backlog import as_reload
 from meshnet.host.change_results import Changes
 
@@ -66,6 +70,8 @@ def apply(
     missing or modified rules are repaired. If a step fails, all changes are rolled back. Standard error says what is
     now captured, and why the spec will not work on this host.
 
+    On a terminal, meshnet asks before an Interception sends the current namespace's SSH to a proxy that isn't running.
+
     With --confirm-within, the rollback happens even if the terminal is gone. On a terminal, meshnet waits, and the exit
     code is 1 after a rollback. Otherwise it returns at once.
 
@@ -76,9 +82,11 @@ def apply(
       meshnet apply host.yaml --confirm-within 60
     """
     is_elsewhere = options["netns"] is not None or options["pid"] is not None
-    may_be_reload = not (dry_run or confirm_within or is_elsewhere)
-    with as_reload(Path(spec)) if may_be_reload else contextlib.nullcontext():
-        changes = meshnet.apply(spec, **options, dry_run=dry_run, confirm_within=confirm_within)
+    is_final_here = not (dry_run or confirm_within or is_elsewhere)
+    with as_reload(Path(spec)) if is_final_here else contextlib.nullcontext():
+        may_ask = is_final_here and confirm.has_terminal() and sys.stderr.isatty()
+        accepted = _load_unless_declined(spec, options["backend"]) if may_ask else spec
+        changes = meshnet.apply(accepted, **options, dry_run=dry_run, confirm_within=confirm_within)
     if dry_run:
         return _print_dry_run(changes, output_format, "apply", verbose=verbose)
     source = "the spec" if spec == "-" else spec
@@ -90,6 +98,23 @@ def apply(
         return print_outcome(changes, output_format, summary, verbose=verbose)
     _print_notices(changes, verbose=verbose)
     return _await_confirmation(changes, output_format, summary, confirm_within, options["netns"], options["pid"])
+
+
+def _load_unless_declined(path: str, backend: BackendOption) -> AnySpec:
+    """Return a spec. If it would cut off SSH, ask first, and exit with code 1 unless the user agrees."""
+    spec = meshnet.load(path)
+    ports = ssh_ports_at_risk(spec, backend) if isinstance(spec, Spec) else []
+    if not ports:
+        return spec
+    warning = (
+        f"{path} would intercept SSH in the current namespace, where no proxy listens for it, so you couldn't log in "
+        f"again. For a pod, pass --netns, --pid or --container. For this host, add {ports} to inbound.excludePorts"
+    )
+    print_warnings([warning])
+    if not confirm.agrees("Apply it here anyway? Type yes or no: "):
+        output.print_stderr("nothing was applied")
+        raise click.exceptions.Exit(EXIT_NEGATIVE)
+    return spec
 
 
 def _await_confirmation(

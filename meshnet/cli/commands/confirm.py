@@ -51,6 +51,12 @@ def has_terminal() -> bool:
         return False
 
 
+def agrees(question: str) -> bool:
+    """Ask on the terminal, and return whether the answer is yes."""
+    click.echo(question, err=True, nl=False)
+    return os.read(sys.stdin.fileno(), 1024).strip().lower() in (b"y", b"yes")
+
+
 def ask(netns: str | None, pid: int | None) -> bool:
     """Wait for a decision here or from another login, or for the time to run out. Return whether the change stays."""
     with open_namespace(namespace_ref(netns, pid)) as namespace:
