@@ -10,13 +10,23 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Literal
 
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Cidr, Family
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.host_spec import AnySpec, HostSpec
 from meshnet.core.model.names import SIDECAR_ID
-from meshnet.core.model.spec import ConnectTo
+from meshnet.core.model.spec import ConnectTo, Spec
+from meshnet.lab.spec_defaults import DEFAULT_PORT, DEFAULT_UID, Default
 from meshnet.lab.testbed import redis
-from meshnet.lab.testbed.topology import ADDRESSES, DEVICES, Layout
+from meshnet.lab.testbed.topology import (
+    ADDRESSES,
+    DEVICES,
+    Layout,
+    address,
+    address_name,
+    addresses_of,
+    host_with,
+    is_outside_address,
+)
 from meshnet.lab.testbed.topology import APPLICATION_UID as APPLICATION_UID
 from meshnet.proxy.envoy.bootstrap import ClientHeader, DeclaredPort
 
@@ -49,6 +59,8 @@ Use = Literal["sidecar", "front-proxy", "gateway", "udp", "service"]
 
 PROGRAMS = frozenset(("envoy", "nginx", "zookeeper", "haproxy", "go-mmproxy", "squid", "redis"))
 FRONT_PROXY_KINDS = ("nginx", "haproxy", "go-mmproxy", "envoy", "unwrap")
+ACTIONS_WITHOUT_SERVER = ("dns", "reuse", "apply", "remove", "keep-conntrack", "start-ensemble", "restart-service")
+"""These open no connection to an application."""
 CLIENT_STEP = "measured"
 OWN_POD_STEP = "own pod"
 """The two steps of a historical scenario. Their names are keys of the JSON report."""
@@ -96,18 +108,27 @@ class Application:
     """
 
     kind: ApplicationKind = "echo"
-    ports: tuple[int, ...] = (80,)
+    ports: tuple[int, ...] = (DEFAULT_PORT,)
     listens: Listens = "any"
     trusted_header: ClientHeader = "nothing"
-    uid: int | None = APPLICATION_UID
+    uid: int | None = DEFAULT_UID
+
+    @property
+    def host(self) -> str:
+        """The host that it runs on."""
+        return self.listens if self.listens in ("backend", "guest") else "pod"
+
+    @property
+    def has_default_ports(self) -> bool:
+        return any(isinstance(port, Default) for port in self.ports)
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
     """One action in a scenario, and its expected outcome.
 
-    ``origin``, ``target``: where the connection starts and ends, as keys of ADDRESSES such as "client" and "pod".
-    ``expect``: the address that the application should see (also a key of ADDRESSES), or an outcome such as "reset".
+    ``origin``, ``target``: where the connection starts and ends, as IP addresses or keys of ADDRESSES such as "pod".
+    ``expect``: the address that the application should see (in the same form), or an outcome such as "reset".
     ``through``: the sidecar listeners that the connection should pass through.
     ``connection``: a name for a connection that stays open across steps.
     ``tls``: the client's TLS mode. "none" is plain TCP, and "anonymous" is TLS without a client certificate.
@@ -121,7 +142,7 @@ class Step:
     through: Through | None = None
     origin: str = "client"
     target: str = "pod"
-    port: int = 80
+    port: int = DEFAULT_PORT
     ports: tuple[int, ...] = ()
     uid: int | None = None
     connection: str = ""
@@ -134,14 +155,52 @@ class Step:
     def __post_init__(self) -> None:
         if self.do == "restart-service" and not self.cgroup:
             raise InvalidValue(f"step {self.name!r} names no service to restart", "set its cgroup")
+        if not addresses_of(self.origin).keys() & addresses_of(self.target).keys():
+            raise InvalidValue(f"step {self.name!r} mixes IPv4 and IPv6", "use an origin and a target of one family")
 
     @property
     def title(self) -> str:
         return self.label or self.name
 
-    def expected(self, family: Family) -> str:
+    @property
+    def family(self) -> Family | None:
+        """The only family that the step can run in, if its origin or target is an IP address."""
+        families = addresses_of(self.origin).keys() & addresses_of(self.target).keys()
+        return families.pop() if len(families) == 1 else None
+
+    @property
+    def is_from_outside(self) -> bool:
+        """Whether the sender is neither in the pod nor behind it."""
+        return host_with(self.origin) not in ("pod", "guest", *DEVICES)
+
+    @property
+    def is_to_service(self) -> bool:
+        """Whether the target is a Service in front of the pod. For a client, any address outside the lab is one."""
+        return address_name(self.target) == "service" or (self.is_from_outside and is_outside_address(self.target))
+
+    @property
+    def server_host(self) -> str:
+        """The host that the target leads to."""
+        return "pod" if self.is_to_service else host_with(self.target)
+
+    @property
+    def server_ports(self) -> tuple[int, ...]:
+        return self.ports or (self.port,)
+
+    @property
+    def needs_server(self) -> bool:
+        return self.do not in ACTIONS_WITHOUT_SERVER
+
+    @property
+    def bound_address(self) -> str:
+        """The address that the sender binds, or "" if its host chooses one."""
+        return "" if self.origin in ADDRESSES else self.origin
+
+    def expected(self, family: Family, spec: Spec | None = None) -> str:
         """Return the expected outcome for one family, such as ``10.244.9.20, inbound``."""
-        outcome = ADDRESSES[self.expect][family] if self.expect in ADDRESSES else self.expect
+        outcome = address(self.expect, family)
+        if self.expect == "passthrough" and spec is not None:
+            outcome = spec.passthrough.for_family(family).address
         if outcome == redis.ADMITTED_BY_NEW_VERSIONS:
             outcome = redis.ADMITTED if redis.trusts_loopback_network() else redis.DENIED
         return f"{outcome}, {self.through}" if self.through else outcome
@@ -149,10 +208,11 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class ForeignRules:
-    """Rules that meshnet did not compile, with the routing and sidecar settings for them.
+    """Rules that a scenario has as text, with the routing and sidecar settings for them.
 
     ``raw_rules.py`` reads ``text``. With ``policy_routing``, packets with mark 1337 are delivered locally.
-    ``proxy_id`` is the sidecar's uid and gid, or None for the current ones.
+    ``proxy_id`` is the sidecar's uid and gid, or None for the current ones. If the text began as the output of
+    ``meshnet compile``, the sidecar follows the ``spec`` that the rules add up to.
     """
 
     text: str
@@ -161,6 +221,7 @@ class ForeignRules:
     mode: Literal["redirect", "tproxy"] = "tproxy"
     mark: int = 0
     proxy_id: int | None = SIDECAR_ID
+    spec: Spec | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +231,7 @@ class Variant:
     If ``applied`` is false, the pod starts without the rules, and a step can apply them later. Set ``balancer`` to put
     a load balancer in front of the pod. The value selects how the balancer reports the client's address.
     ``backend_spec`` is applied on the backend host. ``masquerade`` is the backend of an unrelated MASQUERADE rule.
-    The server outside the pod listens on ``remote_ports``.
+    The server outside the pod listens where the steps need it, and also on ``remote_ports`` in ``remote_networks``.
     """
 
     name: str = ""
@@ -187,6 +248,7 @@ class Variant:
     backend_spec: AnySpec | None = None
     masquerade: Masquerade = "none"
     remote_ports: tuple[int, ...] = (80,)
+    remote_networks: tuple[Cidr, ...] = ()
 
     def __post_init__(self) -> None:
         if self.spec and self.rules is not None:
@@ -194,6 +256,24 @@ class Variant:
         names = [step.name for step in self.steps]
         if duplicates := [name for name in names if names.count(name) > 1]:
             raise InvalidValue(f"duplicate step name {duplicates[0]!r}", "give each step a unique name")
+
+    @property
+    def interception(self) -> Spec | None:
+        """The pod's Interception, whether it is applied or pasted as rules."""
+        if self.rules is not None:
+            return self.rules.spec
+        return self.spec if isinstance(self.spec, Spec) else None
+
+    def steps_in(self, family: Family) -> tuple[Step, ...]:
+        """Return the steps without those that have an address of the other family, or use such a connection."""
+        others = [step for step in self.steps if step.family not in (None, family)]
+        connections = {step.connection for step in others if step.connection}
+        return tuple(step for step in self.steps if step not in others and step.connection not in connections)
+
+    def server_host(self, step: Step) -> str:
+        """Return the host that gets a step's connection, after the load balancer."""
+        is_balanced = self.balancer != "none" and step.server_host == "second-pod"
+        return "pod" if is_balanced else step.server_host
 
     @property
     def cgroups(self) -> tuple[str, ...]:
@@ -291,9 +371,14 @@ class Run:
         return " ".join(filter(None, parts))
 
     @property
+    def steps(self) -> tuple[Step, ...]:
+        return self.variant.steps_in(self.family)
+
+    @property
     def expected(self) -> dict[str, str]:
         """The expected outcomes by step name."""
-        return {step.name: step.expected(self.family) for step in self.variant.steps if step.expect}
+        spec = self.variant.interception
+        return {step.name: step.expected(self.family, spec) for step in self.steps if step.expect}
 
 
 def changing_steps(scenario: Scenario) -> set[str]:

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 from meshnet.core.compiler.pipeline import compile_spec
+from meshnet.core.kernel.netlink.sockets import read_listeners
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model import arguments
-from meshnet.core.model.cidr import Family, format_address
-from meshnet.core.model.errors import MeshnetError, ToolError, UsageError
+from meshnet.core.model.cidr import Family, format_address, parse_cidr
+from meshnet.core.model.errors import InvalidValue, MeshnetError, ToolError, UsageError
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
@@ -28,16 +28,20 @@ from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.trace import Trace
 from meshnet.core.spec.fields import HEADER
-from meshnet.host.user_files import Document, File, SpecInput, as_spec, parse_spec, read_text
-from meshnet.lab.diagram.arrows import Arrow, SidecarTraits, build_arrows
+from meshnet.core.spec.tree import parse_tree
+from meshnet.host.user_files import Document, File, SpecInput, as_spec, decode_spec_fields, read_text
+from meshnet.lab import spec_defaults
+from meshnet.lab.diagram.arrows import Arrow, build_arrows
 from meshnet.lab.runs import predict
-from meshnet.lab.runs.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
-from meshnet.lab.scenario import APPLICATION_UID, Application, LabBackend, Run, Scenario, Sidecar, Step, Variant
-from meshnet.lab.testbed import servers
+from meshnet.lab.runs.record import sidecar_traits
+from meshnet.lab.runs.testbed import MAX_CONNECTIONS, SIDECAR_OVERRIDES
+from meshnet.lab.scenario import Application, LabBackend, Run, Scenario, Sidecar, Step, Variant
+from meshnet.lab.spec_defaults import DEFAULT_PORT, DEFAULT_UID, Default
+from meshnet.lab.testbed import servers, topology
 from meshnet.lab.testbed.capture import Capture
 from meshnet.lab.testbed.client import Endpoints, HttpConnection
 from meshnet.lab.testbed.installed import has_envoy
-from meshnet.lab.testbed.process import STATS_PREFIX, start_application, stderr_excerpt
+from meshnet.lab.testbed.process import start_application, stderr_excerpt
 from meshnet.lab.testbed.servers import Counts, ProxyKind
 from meshnet.lab.testbed.topology import ADDRESSES, Layout, Topology
 from meshnet.proxy.envoy.bootstrap import EnvoyOptions
@@ -45,6 +49,7 @@ from meshnet.proxy.settings import settings_from_spec
 
 Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "failed"]
 PROXY_RESPONDERS: tuple[Responder, ...] = ("inbound-proxy", "outbound-proxy")
+DESTINATIONS = ("remote", "client", "pod", "loopback")
 CONNECTION_FAILURES = ("reset", "refused", "timeout", "unreachable")
 OUTCOMES: dict[Responder, str] = {
     "inbound-proxy": "inbound-proxy intercepted it",
@@ -69,27 +74,42 @@ class CallResult:
     packets: tuple[Arrow, ...] = ()
 
 
-def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
-    """Return a flow from the client to one of the pod's ports."""
+def from_client(port: int = DEFAULT_PORT, *, family: Family = 4) -> tuple[Family, Step]:
+    """Return a flow from the client to one of the pod's ports.
+
+    If the spec lists its ports and you name none, ``assert_app_sees`` and ``assert_captured`` use an intercepted one.
+    """
     _check_family(family)
     return family, Step(name="call", port=_as_port(port))
 
 
 def from_pod(
-    to: str = "remote", port: int = 80, *, uid: int = APPLICATION_UID, family: Family = 4
+    to: str = "remote", port: int = DEFAULT_PORT, *, uid: int = DEFAULT_UID, family: Family = 4
 ) -> tuple[Family, Step]:
     """Return a flow that starts in the pod, as user ``uid``.
 
-    ``to`` is "remote" (a host on another network), "client", "pod" (the pod's own address) or "loopback".
+    ``to`` is "remote" (a host on another network), "client", "pod" (the pod's own address), "loopback", or an IP
+    address, which also decides the family. A destination outside the pod gets a server on ``port``.
     """
-    if to not in ("remote", "client", "pod", "loopback"):
-        raise UsageError(f"unknown destination {to!r}", hint="use 'remote', 'client', 'pod' or 'loopback'")
     _check_family(family)
     arguments.check_optional_numbers(arguments.IDS, uid=uid)
-    return family, Step(name="call", origin="pod", target=to, port=_as_port(port), uid=uid)
+    step = Step(name="call", origin="pod", target=_as_destination(to), port=_as_port(port), uid=uid)
+    return step.family or family, step
+
+
+def _as_destination(to: str) -> str:
+    if to in DESTINATIONS:
+        return to
+    with contextlib.suppress(InvalidValue):
+        host = topology.parse_host(str(to))
+        if host not in ADDRESSES:
+            return host
+    raise UsageError(f"unknown destination {to!r}", hint="use 'remote', 'client', 'pod', 'loopback' or an IP address")
 
 
 def _as_port(port: int | str) -> int:
+    if isinstance(port, Default):
+        return port
     number = int(port) if isinstance(port, str) and port.isdecimal() else port
     arguments.check_number("port", number, arguments.PORTS)
     return int(number)
@@ -119,7 +139,8 @@ class Pod:
         self.spec: Spec | None = None
         self.sidecar: servers.Sidecar | None = None
         self._ports: list[int] = []
-        self._remote_server_started = False
+        self._follows_spec = False  # whether the application also listens on the spec's ports
+        self._application_uid: int | None = DEFAULT_UID
         self._stack = contextlib.ExitStack()
         self._topology = Topology(Layout())
 
@@ -152,6 +173,7 @@ class Pod:
         try:
             loaded = _load_spec(spec)
             with self._session() as session:
+                session.facts = spec_defaults.lab_facts(loaded, session.facts)
                 session.apply(loaded)
             self.spec = loaded
         except MeshnetError as error:
@@ -164,12 +186,48 @@ class Pod:
             session.remove()
         self.spec = None
 
-    def start_application(self, port: int = 80, *, uid: int | None = APPLICATION_UID) -> None:
-        """Start an HTTP server in the pod that responds with its client's address."""
+    def start_application(self, port: int = DEFAULT_PORT, *, uid: int | None = DEFAULT_UID) -> None:
+        """Start an HTTP server in the pod that responds with its client's address.
+
+        Without a ``port``, it listens on port 80, and also answers the flows to each port that the spec names.
+        """
         port = _as_port(port)
         arguments.check_optional_numbers(arguments.IDS, uid=uid)
+        if isinstance(port, Default):
+            self._follows_spec = True
+            self._application_uid = uid
+        uid = self._fit_uid(uid)
         self._stack.enter_context(start_application(self.namespace, port=port, uid=uid, gid=uid))
         self._ports.append(port)
+
+    def _fit_uid(self, uid: int | None) -> int | None:
+        """Return ``uid``, unless it is the default and the rules would take it for the proxy's."""
+        if isinstance(uid, Default) and self.spec is not None:
+            return spec_defaults.application_uid(self.spec)
+        return uid
+
+    def _fit_port(self, flow: tuple[Family, Step]) -> tuple[Family, Step]:
+        """Return a client's flow with an intercepted port, if neither the flow nor the application chose port 80."""
+        _check_flow(flow)
+        family, step = flow
+        if self.spec is None or self.spec.inbound.ports == "*":
+            return flow
+        has_chosen_port_80 = 80 in self._ports and not self._follows_spec
+        if step.is_from_outside and isinstance(step.port, Default) and not has_chosen_port_80:
+            return family, replace(step, port=spec_defaults.intercepted_port(self.spec))
+        return flow
+
+    def _serve(self, step: Step) -> None:
+        """Start the server that a flow needs, unless the test has started its own."""
+        if step.server_host == "client":
+            if topology.is_outside_address(step.target):
+                self._topology.add_outside(parse_cidr(step.target))
+            if not _has_listener(self.client, step.port):
+                self._stack.enter_context(start_application(self.client, port=step.port))
+        elif self._follows_spec and self.spec is not None:
+            is_named = any(ports.covers(step.port) for ports in spec_defaults.application_ports(self.spec))
+            if is_named and not _has_listener(self.namespace, step.port):
+                self.start_application(step.port, uid=self._application_uid)
 
     def start_sidecar(self, kind: str | Path | Sequence[str] = "auto") -> servers.Sidecar:
         """Start the sidecar proxy with the uid and gid from the applied spec, and wait until it is listening.
@@ -202,7 +260,9 @@ class Pod:
         settings = replace(settings_from_spec(spec), **SIDECAR_OVERRIDES)
         if isinstance(proxy, str):
             resolved_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
-            options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
+            served_ports = sorted({*self._ports, spec_defaults.intercepted_port(spec)})
+            declared = spec_defaults.declared_ports(settings, served_ports)
+            options = EnvoyOptions(settings, declared, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
             return servers.start_proxy(resolved_kind, options, self.namespace)
         custom = proxy if isinstance(proxy, Path) else [str(argument) for argument in proxy]
         return servers.start_custom_proxy(custom, settings, self.namespace, lambda _: self._count_redirected())
@@ -211,6 +271,7 @@ class Pod:
         """Count the packets that the rules redirected to the sidecar. Used for proxies that provide no statistics."""
         assert self.spec is not None
         with self._session() as session:
+            session.facts = spec_defaults.lab_facts(self.spec, session.facts)
             resolved_spec, *_ = session.resolve(self.spec)
             rules = compile_spec(resolved_spec, session.facts).rules()
             packets = sum_by_rule_id(session.counters())
@@ -231,17 +292,15 @@ class Pod:
         """Make the connection that ``flow`` describes, send one HTTP request, and return the result."""
         _check_flow(flow)
         family, step = flow
-        if step.target in ("remote", "client") and not self._remote_server_started:
-            self._stack.enter_context(start_application(self.client, port=80))
-            self._remote_server_started = True
+        self._serve(step)
         counts_before = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
         origin = self.namespace if step.origin == "pod" else self.client
-        endpoints = Endpoints(origin, family, ADDRESSES[step.target][family], step.port, step.uid)
+        endpoints = Endpoints(origin, family, topology.address(step.target, family), step.port, self._fit_uid(step.uid))
         self._capture.drain()
         with HttpConnection(endpoints) as connection:
             connect_error = connection.connect()
             response = connect_error or connection.request(close=True)
-        traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
+        traits = sidecar_traits(self._as_scenario_run(family, step))
         # An arrow is a captured packet, labelled with its sender and receiver as in a sequence diagram.
         packets, _ = build_arrows(self._capture.drain(), traits)
         counts_after = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
@@ -254,10 +313,10 @@ class Pod:
         ``address`` is an IP address or a name such as "client". ``flow`` defaults to ``from_client()``.
         """
         arguments.check_text("address", address)
-        flow = flow or from_client()
-        _check_flow(flow)
-        family, _ = flow
-        expected = ADDRESSES[address][family] if address in ADDRESSES else address
+        is_ipv6_only = self.spec is not None and self.spec.families == (6,)
+        flow = self._fit_port(flow or from_client(family=6 if is_ipv6_only else 4))
+        family, step = flow
+        expected = replace(step, expect=address).expected(family, self.spec)
         result = self.call(flow)
         if result.app_sees != expected:
             self._fail(
@@ -271,6 +330,7 @@ class Pod:
         """
         if by not in (None, *PROXY_RESPONDERS):
             raise UsageError(f"invalid argument by={by!r}", hint=f"use {' or '.join(PROXY_RESPONDERS)}")
+        flow = self._fit_port(flow)
         result = self.call(flow)
         if result.app_sees in CONNECTION_FAILURES and self._exit_notice():  # the rules count it even without a proxy
             self._fail("expected the sidecar to intercept the connection, but it failed", flow, result)
@@ -309,17 +369,13 @@ class Pod:
     @property
     def sidecar_stderr(self) -> str:
         """The end of what the sidecar has written to stderr."""
-        if self.sidecar is None:
-            return ""
-        lines = self.sidecar.child.stderr.splitlines(keepends=True)
-        if self.sidecar.kind == "embedded":  # each call asks it to print its counters
-            lines = [line for line in lines if not line.startswith(STATS_PREFIX)]
-        return "".join(lines)
+        return "" if self.sidecar is None else self.sidecar.log
 
     def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
         """Return lines that describe the path the simulator predicts for a flow."""
-        family, scenario_step = flow
-        lab_run = self._as_scenario_run(family, scenario_step)
+        lab_run = self._as_scenario_run(*flow)
+        (scenario_step,) = lab_run.steps
+        family = lab_run.family
         prediction = predict.simulate_step(lab_run, scenario_step)
         if prediction is not None:
             source_note = (
@@ -343,13 +399,17 @@ class Pod:
             spec=self.spec,
             sidecar=Sidecar("none" if self.sidecar is None else "envoy"),
             application=Application(ports=tuple(self._ports) or (80,)),
-            steps=(step,),
+            steps=(replace(step, uid=self._fit_uid(step.uid)),),
         )
         scenario = Scenario("test", about="", symptom="", fix="", variants=(variant,))
         return Run(scenario, variant, family, self.backend)
 
     def _session(self) -> Session:
         return Session(self.namespace.fd_ref, self.backend)
+
+
+def _has_listener(namespace: Namespace, port: int) -> bool:
+    return any((listener.transport, listener.port) == ("tcp", port) for listener in read_listeners(namespace).values())
 
 
 def _load_spec(spec: SpecInput) -> Spec:
@@ -369,10 +429,9 @@ def _load_spec(spec: SpecInput) -> Spec:
 
 
 def _parse_spec(text: str, name: str) -> AnySpec:
-    """Parse a YAML spec. Missing ``apiVersion`` and ``kind`` are added at the end, which keeps the line numbers."""
-    missing = [key for key in HEADER if not re.search(rf"^{key}:", text, re.MULTILINE)]
-    header = "" if "apiVersion" in text else "".join(f"{key}: {HEADER[key]}\n" for key in missing)
-    return parse_spec(f"{text}\n{header}" if header else text, name)
+    """Parse a YAML spec that may omit ``apiVersion`` and ``kind``, or be empty."""
+    is_empty = all(line.lstrip()[:1] in ("", "#") or line.strip() == "---" for line in text.splitlines())
+    return decode_spec_fields(parse_tree("{}" if is_empty else text, name), name)
 
 
 def _classify(response: str, counts: Counts) -> Responder:

@@ -153,12 +153,13 @@ def _create_report_directory(name: str) -> Path:
 
 
 class _Progress:
-    """Shows a progress bar on a terminal. Otherwise, prints a line every ten seconds and for each failed run."""
+    """Shows a progress bar on a terminal. Otherwise, prints a line every ten seconds."""
 
     def __init__(self, total: int) -> None:
         self._bar: Any = None
         self._total = total
         self._done = 0
+        self._failed = 0
         self._last_printed_at = time.monotonic()
 
     def __enter__(self) -> _Progress:
@@ -173,16 +174,17 @@ class _Progress:
         if self._bar is not None:
             self._bar.__exit__(*exc_info)
 
-    def run_finished(self, scenario_name: str, run_name: str, ok: bool) -> None:
+    def run_finished(self, scenario_name: str, _run_name: str, ok: bool) -> None:
         if self._bar is not None:
             self._bar.update(1, scenario_name)
             return
         self._done += 1
         if not ok:
-            output.print_stderr(f"{scenario_name}, {run_name}: not as expected")
+            self._failed += 1
         if time.monotonic() - self._last_printed_at >= PROGRESS_SECONDS:
             self._last_printed_at = time.monotonic()
-            output.print_stderr(f"{self._done} of {self._total} runs done")
+            failures = f", {self._failed} not as expected" if self._failed else ""
+            output.print_stderr(f"{self._done} of {self._total} runs done{failures}")
 
 
 DEFAULT_PREFIX = "mnlab-"

@@ -1,14 +1,14 @@
 """Turn captured packets into the arrows of a sequence diagram, with lanes for client, sidecar and application.
 
-Each sidecar listener announces a distinct MSS, so a SYN-ACK reveals who accepted a connection. Who opened it is
-inferred from the packet's addresses and the sidecar's settings.
+Each sidecar listener announces a distinct MSS, so a SYN-ACK reveals who accepted a connection. The order reveals who
+opened one in the pod: a step makes one request, and once the sidecar has that, any further connection is the sidecar's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from itertools import groupby
 
 from meshnet.lab.diagram.packets import UDP, Segment, parse_frames
 from meshnet.lab.testbed.capture import Frame
@@ -29,8 +29,7 @@ ARROWS_AFTER_GAP = 4
 INBOUND_PORTS = range(15006, 15010)
 OUTBOUND_PORT = 15001
 DNS_PORT = 15053
-MIN_LOOP_CONNECTIONS = 20
-"""No step opens this many outbound connections in a row by itself."""
+APPLICATION_ADDRESSES = {host for name in ("pod", "pod-second", "loopback") for host in ADDRESSES[name].values()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,23 +63,33 @@ class Arrow:
 
 @dataclass(frozen=True, slots=True)
 class SidecarTraits:
-    """How to recognise the sidecar's packets. ``segment_sizes`` are the MSS values that its listeners announce."""
+    """How to recognise the sidecar's packets.
+
+    It listens on ``ports``, and announces the MSS values in ``segment_sizes``. In the steps named in ``own_steps``, the
+    application opens no connection.
+    """
 
     segment_sizes: tuple[int, ...]
-    connects_to_loopback: bool = False
     has_sidecar: bool = True
+    ports: tuple[int, ...] = (*INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT)
+    own_steps: tuple[str, ...] = ()
 
 
 def build_arrows(
-    frames: Iterable[Frame], traits: SidecarTraits, steps: Iterable[tuple[int, str]] = ()
+    frames: Iterable[Frame],
+    traits: SidecarTraits,
+    steps: Iterable[tuple[int, str]] = (),
+    failed_steps: Collection[str] = (),
 ) -> tuple[list[Arrow], int]:
     """Return the arrows for the captured frames, and how many were omitted from the middle of a long diagram.
 
     ``steps`` lists the scenario's steps as (start time in nanoseconds, name). With two or more steps, a heading is
-    inserted before each step's packets. Headings are also stored as Arrow objects.
+    inserted before each step's packets. Headings are also stored as Arrow objects. If the diagram is too long, it
+    starts at the first of the ``failed_steps``.
     """
     segments = parse_frames(frames)
-    arrows = _ArrowBuilder(segments, traits).arrows()
+    steps = list(steps)
+    arrows = _ArrowBuilder(segments, traits, steps or [(0, "")]).arrows()
     start = segments[0].frame.timestamp_ns if segments else 0
     headings = [
         Arrow((step_start - start) / 1e6, CLIENT, CLIENT, interface="", kind=STEP, text=name)
@@ -88,6 +97,9 @@ def build_arrows(
     ]
     if len(headings) > 1:
         arrows = sorted([*headings, *arrows], key=lambda arrow: arrow.time_ms)
+    if len(arrows) > ARROWS_BEFORE_GAP + ARROWS_AFTER_GAP:
+        failures = (index for index, arrow in enumerate(arrows) if arrow.kind == STEP and arrow.text in failed_steps)
+        arrows = arrows[next(failures, 0) :]
     return shorten(arrows)
 
 
@@ -102,26 +114,35 @@ def shorten(arrows: list[Arrow]) -> tuple[list[Arrow], int]:
 class _ArrowBuilder:
     """Works out who sent and received each packet. A connection is identified by its initiator's address and port."""
 
-    def __init__(self, segments: list[Segment], traits: SidecarTraits) -> None:
+    def __init__(self, segments: list[Segment], traits: SidecarTraits, steps: list[tuple[int, str]]) -> None:
         self._segments = segments
         self._traits = traits
+        self._steps = steps
+        self._forwarded = _forwarded_flows(segments)
         self._syn_acks: dict[tuple[str, int], list[Segment]] = {}
         self._syns: dict[tuple[str, int], Segment] = {}
         self._syns_by_interface: dict[tuple[str, str, int], Segment] = {}
+        self._syns_by_step: dict[str, list[Segment]] = {}
         for segment in segments:
-            # UDP has no SYN, so a DNS query counts as one.
-            if segment.kind == "SYN" or (segment.transport == UDP and segment.destination_port in (53, DNS_PORT)):
-                self._syns_by_interface.setdefault(
-                    (segment.frame.interface, segment.source, segment.source_port), segment
-                )
-                self._syns.setdefault((segment.source, segment.source_port), segment)
+            sender = (segment.source, segment.source_port)
+            receiver = (segment.destination, segment.destination_port)
+            # UDP has no SYN, so a datagram that answers no other counts as one.
+            is_opening = segment.kind == "SYN" or (segment.transport == UDP and receiver not in self._syns)
+            if is_opening and (segment.frame.interface, *sender) not in self._syns_by_interface:
+                self._syns_by_interface[segment.frame.interface, *sender] = segment
+                self._syns.setdefault(sender, segment)
+                self._syns_by_step.setdefault(self._step_of(segment), []).append(segment)
             if segment.kind == "SYN-ACK":
-                self._syn_acks.setdefault((segment.destination, segment.destination_port), []).append(segment)
+                self._syn_acks.setdefault(receiver, []).append(segment)
         self._answered_connections = {
             (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
-        self._intercepts_outbound = any(segment.destination_port in (OUTBOUND_PORT, DNS_PORT) for segment in segments)
-        self._looped_senders = _looped_senders(segments)
+
+    def _step_of(self, segment: Segment) -> str:
+        """Return the name of the step during which a packet was sent."""
+        started_count = bisect_right(self._steps, segment.frame.timestamp_ns, key=lambda step: step[0])
+        _, name = self._steps[max(started_count - 1, 0)]
+        return name
 
     def arrows(self) -> list[Arrow]:
         """Return one arrow per packet worth drawing, with TCP retransmissions labelled."""
@@ -129,7 +150,8 @@ class _ArrowBuilder:
         arrows = []
         packet_keys: set[tuple[object, ...]] = set()
         for segment in self._segments:
-            if segment.kind not in SHOWN_KINDS:
+            is_forwarded_copy = segment.frame.is_outgoing and segment.flow in self._forwarded
+            if segment.kind not in SHOWN_KINDS or is_forwarded_copy:
                 continue
             key = (segment.flow, segment.kind, segment.sequence, segment.frame.interface)
             is_retransmission = segment.transport != UDP and key in packet_keys
@@ -151,7 +173,9 @@ class _ArrowBuilder:
         responder = self._responder(syn)
         from_lane, to_lane = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface
-        if interface != "lo":
+        if segment.flow in self._forwarded:
+            from_lane = to_lane = CLIENT
+        elif interface != "lo":
             # The packet enters or leaves the pod, so exactly one end of the arrow must be in the client lane.
             if segment.frame.is_outgoing:
                 from_lane = APPLICATION if from_lane == CLIENT else from_lane
@@ -192,64 +216,40 @@ class _ArrowBuilder:
 
     def _responder(self, syn: Segment) -> str:
         """Return who received ``syn``: CLIENT, SIDECAR or APPLICATION."""
+        if syn.frame.interface != "lo" and syn.frame.is_outgoing:
+            return CLIENT
         replies = self._syn_acks.get((syn.source, syn.source_port), [])
         syn_ack = next((reply for reply in replies if reply.frame.timestamp_ns >= syn.frame.timestamp_ns), None)
         sidecar_mss_values = self._traits.segment_sizes
         if syn_ack is not None and syn_ack.segment_size in sidecar_mss_values:
             return SIDECAR
-        if syn.destination_port in (*INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT) and self._traits.has_sidecar:
+        # UDP has no MSS. There, a second flow in the same step shows that the sidecar got the first.
+        flows = self._syns_by_step.get(self._step_of(syn), [])
+        is_relayed = syn.transport == UDP and len(flows) > 1 and flows[0] is syn
+        if self._traits.has_sidecar and (is_relayed or syn.destination_port in self._traits.ports):
             return SIDECAR
-        if syn.frame.interface != "lo" and syn.frame.is_outgoing:
-            return CLIENT
         return APPLICATION
 
     def _initiator(self, syn: Segment) -> str:
         """Return who sent ``syn``: CLIENT, SIDECAR or APPLICATION."""
-        if syn.frame.interface != "lo":
-            if not syn.frame.is_outgoing:
-                return CLIENT
-            return SIDECAR if self._intercepts_outbound else APPLICATION
-        if (syn.source, syn.source_port) in self._looped_senders:
-            return SIDECAR
-        if syn.destination_port == OUTBOUND_PORT or not self._traits.has_sidecar:
+        if syn.frame.interface != "lo" and not syn.frame.is_outgoing:
+            return CLIENT
+        if not self._traits.has_sidecar:
             return APPLICATION
-        # Both the sidecar and the application send on lo, so tell them apart by source address.
-        application_addresses = list(ADDRESSES["pod"].values())
-        if not self._traits.connects_to_loopback:
-            application_addresses += ADDRESSES["loopback"].values()
-        if syn.source not in application_addresses:
+        step = self._step_of(syn)
+        if step in self._traits.own_steps or syn.source not in APPLICATION_ADDRESSES:
             return SIDECAR
-        return SIDECAR if self._is_proxied_for_local_client(syn) else APPLICATION
-
-    def _is_proxied_for_local_client(self, syn: Segment) -> bool:
-        """Return whether the sidecar sent ``syn`` on behalf of a client inside the pod, using that client's address.
-
-        The evidence is an earlier SYN on lo from the same address, which the sidecar's inbound listener received.
-        """
-        earlier_syns = (
-            other
-            for other in self._segments
-            if other.kind == "SYN" and other.frame.timestamp_ns < syn.frame.timestamp_ns
-        )
-        return any(
-            other.source == syn.source and other.frame.interface == "lo" and self._responder(other) == SIDECAR
-            for other in earlier_syns
-            if other is not syn and other.destination_port != OUTBOUND_PORT
-        )
+        request, *_ = self._syns_by_step.get(step, [syn])
+        is_onward = request is not syn and self._responder(request) == SIDECAR
+        return SIDECAR if is_onward else APPLICATION
 
 
-def _looped_senders(segments: list[Segment]) -> set[tuple[str, int]]:
-    """Return the sources of the sidecar's own connections that come back to its outbound listener.
-
-    They have the application's address, so only their number shows them: a long series without any onward connection.
-    """
-    syns = [segment for segment in segments if segment.kind == "SYN"]
-    looped: set[tuple[str, int]] = set()
-    for port, series in groupby(syns, key=lambda syn: syn.destination_port):
-        senders = list(dict.fromkeys((syn.source, syn.source_port) for syn in series))
-        if port == OUTBOUND_PORT and len(senders) >= MIN_LOOP_CONNECTIONS:
-            looped.update(senders[1:])
-    return looped
+def _forwarded_flows(segments: list[Segment]) -> set[tuple[str, int, str, int]]:
+    """Return the flows that only pass through the pod, such as a guest's. Each packet arrives, and then leaves."""
+    external = [segment for segment in segments if segment.frame.interface != "lo"]
+    arriving = {(segment.flow, segment.sequence) for segment in external if not segment.frame.is_outgoing}
+    leaving = {(segment.flow, segment.sequence) for segment in external if segment.frame.is_outgoing}
+    return {flow for flow, _ in arriving & leaving}
 
 
 def _format_endpoint(host: str, port: int) -> str:

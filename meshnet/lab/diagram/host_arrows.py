@@ -97,6 +97,9 @@ def _possible_legs(first_packets: list[Segment], segment: Segment) -> Iterator[t
     """Yield (bytes into the stream, leg, is a reply) for each leg that the segment could belong to."""
     limit = 0 if segment.kind == "SYN" else MAX_STREAM_BYTES
     for leg, first in enumerate(first_packets):
+        is_on_other_side = (segment.frame.interface == "lo") != (first.frame.interface == "lo")
+        if segment.transport == UDP and is_on_other_side and segment.reverse_flow != first.flow:
+            continue  # the proxy may keep its client's port
         for is_reply, port, number in (
             (False, segment.source_port, segment.sequence),
             (True, segment.destination_port, segment.acknowledged),

@@ -93,7 +93,7 @@ def parse_frames(captured: Iterable[Frame]) -> list[Segment]:
         if segment.frame.interface == "lo" and segment.transport == TCP:
             if segment.kind == "SYN":
                 syn_ports[segment.source, (segment.sequence + 1) & 0xFFFFFFFF] = segment.source_port
-            elif segment.kind == "SYN-ACK":
+            elif segment.kind == "SYN-ACK" or (segment.kind == "RST" and segment.flow not in server_side_ports):
                 port = syn_ports.get((segment.destination, segment.acknowledged), segment.destination_port)
                 server_side_ports[segment.flow] = port
             segment = replace(segment, destination_port=server_side_ports.get(segment.flow, segment.destination_port))

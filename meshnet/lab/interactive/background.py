@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -48,17 +49,26 @@ class LabHost:
 
 @dataclass(frozen=True, slots=True)
 class RunningLab:
-    """A running interactive lab. ``keeper`` is the pid of its background process."""
+    """A running interactive lab. ``keeper`` is the pid of its background process.
+
+    ``labels`` says for each of the ``commands`` which way its request should take, if that is known.
+    """
 
     keeper: int
     sidecar: str
     hosts: dict[str, LabHost]
     commands: tuple[str, ...] = ()
+    labels: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         rows = [(name, host.namespace, host.ipv4, host.ipv6) for name, host in self.hosts.items()]
-        hints = "\n".join(f"try: {command}" for command in self.commands)
-        return f"{table(('host', 'namespace', 'IPv4', 'IPv6'), rows)}\n\n{hints}".rstrip()
+        lines = [table(("host", "namespace", "IPv4", "IPv6"), rows), ""]
+        for command, label in zip_longest(self.commands, self.labels):
+            if label:
+                lines += [f"{label}:", f"  try: {command}"]
+            else:
+                lines.append(f"try: {command}")
+        return "\n".join(lines).rstrip()
 
 
 def start_lab(
@@ -87,7 +97,7 @@ def _start_keeper(config: dict[str, Any], prefix: str) -> RunningLab:
     layout = scenario.layout
     hosts = {name: LabHost(prefix + name, *layout.addresses(name).values()) for name in layout.namespaces}
     commands = json.loads(child.stderr.splitlines()[-1])
-    return RunningLab(child.pid, scenario.variants[0].sidecar.kind, hosts, tuple(commands))
+    return RunningLab(child.pid, scenario.variants[0].sidecar.kind, hosts, tuple(commands), tuple(commands.values()))
 
 
 def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
@@ -156,7 +166,7 @@ def main(arguments: list[str]) -> int:
             backend = variant.backends[0]
         with Testbed(Run(scenario, variant, variant.families[0], backend), prefix=prefix, capture=False) as testbed:
             # For _start_keeper, which doesn't know where the cgroups are.
-            print(json.dumps(trial.commands_to_try(variant, prefix, testbed.services)), file=sys.stderr, flush=True)
+            print(json.dumps(trial.labelled_commands(variant, prefix, testbed.services)), file=sys.stderr, flush=True)
             signals: list[int] = []
             signal.signal(signal.SIGTERM, lambda number, _frame: signals.append(number))
             print("ready", flush=True)

@@ -11,14 +11,13 @@ from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.errors import InvalidValue, UsageError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import AnySpec, HostSpec
-from meshnet.core.model.spec import Routing, Spec
+from meshnet.core.model.spec import Routing
 from meshnet.core.model.value import replace
-from meshnet.lab.interactive import host_trial
+from meshnet.lab.interactive import host_trial, pod_trial
 from meshnet.lab.loading import catalog
 from meshnet.lab.scenario import Application, ApplicationKind, Scenario, Sidecar, SidecarKind, Step, Use, Variant
 from meshnet.lab.testbed.services import Services
-from meshnet.lab.testbed.topology import ADDRESSES, POD_MAC, Layout, is_free_interface_name
-from meshnet.proxy.envoy.bootstrap import DeclaredPort
+from meshnet.lab.testbed.topology import ADDRESSES, POD_MAC, Layout, address, host_with, is_free_interface_name
 
 FRONT_PORT = 80
 BACKEND_PORT = 8080
@@ -54,15 +53,8 @@ def scenario_for_spec(spec: AnySpec, proxy: SidecarKind, application: Applicatio
         return Scenario("up", "", "", "", (variant,), layout, use=use)
     if isinstance(spec, HostSpec):
         return _host_scenario(spec, proxy, application)
-    # Envoy reads X-Forwarded-For only if it knows that the port speaks HTTP.
-    http_ports = (DeclaredPort(80),) if spec.inbound.client_address == "x-forwarded-for" else ()
-    steps = tuple(step for step in _steps(spec, use) if step.transport == "tcp" or application == "echo")
-    servers = Application(application, tuple(dict.fromkeys(step.port for step in steps)))
-    variant = Variant(spec=spec, sidecar=Sidecar(proxy, http_ports), application=servers, steps=steps)
-    layout = Layout()
-    if use == "gateway":
-        layout = Layout(guest=True, guest_interface=next(filter(is_free_interface_name, spec.interfaces.all_guests)))
-    return Scenario("up", "", "", "", (variant,), layout, use=use)
+    variant = pod_trial.fit_variant(spec, use, proxy, application)
+    return Scenario("up", "", "", "", (variant,), pod_trial.fit_layout(spec, use), use=use)
 
 
 def _host_scenario(spec: HostSpec, proxy: SidecarKind, application: ApplicationKind) -> Scenario:
@@ -76,7 +68,6 @@ def _host_scenario(spec: HostSpec, proxy: SidecarKind, application: ApplicationK
         sidecar=Sidecar(proxy if has_proxy else "none"),
         application=Application(application),
         steps=steps,
-        remote_ports=tuple(dict.fromkeys(step.port for step in steps)),
     )
     return Scenario("up", "", "", "", (variant,), layout, use=use_of(spec))
 
@@ -96,24 +87,6 @@ def _front_proxy(spec: AnySpec, proxy: Sidecar, application: ApplicationKind) ->
         steps=(CLIENT_STEP,),
     )
     return variant, Layout("node", backend=True)
-
-
-def _steps(spec: Spec, use: Use) -> tuple[Step, ...]:
-    if use == "gateway":
-        return (Step("forwarded", origin="guest", target="remote"),)
-    if use == "udp":
-        ports = spec.inbound.udp_ports
-        return (
-            CLIENT_STEP,
-            Step("UDP", transport="udp", port=80 if ports == "*" else ports[0].first),
-        )
-    if use == "service":
-        outbound = spec.outbound
-        uids = [uid for _, uid in with_users(Facts(), spec).uids]
-        uids += [ids.first for ids in outbound.users if not isinstance(ids, str)]
-        cgroup = outbound.cgroups[0] if outbound.cgroups not in ("*", ()) else ""
-        return (CLIENT_STEP, Step("service", origin="pod", target="remote", uid=next(iter(uids), None), cgroup=cgroup))
-    return (CLIENT_STEP,)
 
 
 def find_variant(reference: str) -> Scenario:
@@ -143,21 +116,36 @@ def find_variant(reference: str) -> Scenario:
 
 def commands_to_try(variant: Variant, prefix: str, services: Services | None) -> list[str]:
     """Return a shell command for each request of a variant, over IPv4 if it runs there."""
-    family = variant.families[0]
-    commands = []
+    return list(labelled_commands(variant, prefix, services))
+
+
+def labelled_commands(variant: Variant, prefix: str, services: Services | None) -> dict[str, str]:
+    """Return the same commands, each with the label of its step."""
+    commands = {}
     for step in variant.steps:
         if step.do not in ("request", "client-port") or step.tls != "none":
             continue
-        host = ADDRESSES[step.target][family]
-        authority = (host if family == 4 else f"[{host}]") + ("" if step.port == 80 else f":{step.port}")
-        argv = ["curl", "-s", f"http://{authority}/{'peer' if step.do == 'request' else 'port'}"]
-        if step.transport == "udp":
-            argv = ["bash", "-c", f"exec 3<>/dev/udp/{host}/{step.port}; echo >&3; timeout 4 head -n1 <&3"]
+        argv = _client_command(variant, step)
         if step.uid is not None:
             argv = ["setpriv", f"--reuid={step.uid}", f"--regid={step.uid}", "--clear-groups", *argv]
         if step.cgroup and services is not None:
             procs = shlex.quote(str(services.root / step.cgroup / "cgroup.procs"))
             argv = ["sh", "-c", f"echo 0 >{procs} && {shlex.join(argv)}"]
-        origin = step.origin.removesuffix("-second")
-        commands.append(shlex.join(["meshnet", "lab", "shell", f"--prefix={prefix}", origin, "--", *argv]))
-    return list(dict.fromkeys(commands))
+        shell = ["meshnet", "lab", "shell", f"--prefix={prefix}", host_with(step.origin), "--"]
+        commands[shlex.join([*shell, *argv])] = step.label
+    return commands
+
+
+def _client_command(variant: Variant, step: Step) -> list[str]:
+    family = step.family or variant.families[0]
+    host = address(step.target, family)
+    if step.transport == "udp":
+        return ["bash", "-c", f"exec 3<>/dev/udp/{host}/{step.port}; echo >&3; timeout 4 head -n1 <&3"]
+    options = ["--interface", step.bound_address] if step.bound_address else []
+    if variant.interception and step.target == "pod":
+        options += pod_trial.balancer_options(variant.interception, step, family)
+    authority = host if family == 4 else f"[{host}]"
+    if step.port != 80:
+        authority += f":{step.port}"
+    path = "peer" if step.do == "request" else "port"
+    return ["curl", "-s", *options, f"http://{authority}/{path}"]

@@ -5,27 +5,24 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NoReturn, get_args
+from typing import Any, get_args
 
-from meshnet.core.model.errors import InvalidValue, SpecError, UsageError
-from meshnet.core.model.host_spec import AnySpec, HostSpec
+from meshnet.core.model.errors import InvalidValue, SpecError
 from meshnet.core.model.ports import parse_decimal
-from meshnet.core.model.spec import Routing, Spec
 from meshnet.core.spec.decode import Decoder
-from meshnet.core.spec.fields import BOOL, CGROUP, CONNECT_TO, FAMILY, HOST_KIND, ID, KIND, MAC, PORT, ROUTING, SPEC
-from meshnet.core.spec.host import validate_host
-from meshnet.core.spec.host_defaults import with_host_defaults
-from meshnet.core.spec.host_fields import CONTAINER, HOST
-from meshnet.core.spec.host_fields import ROUTING as HOST_ROUTING
+from meshnet.core.spec.fields import BOOL, CGROUP, CONNECT_TO, FAMILY, ID, MAC, PORT
+from meshnet.core.spec.host_fields import CONTAINER
 from meshnet.core.spec.load import load_document
 from meshnet.core.spec.nodes import Mapping, to_node
 from meshnet.core.spec.scalars import choice
 from meshnet.core.spec.shapes import Field, ScalarList, ScalarType, Section, SectionList, SingleValue
-from meshnet.core.spec.tree import parse_tree
+from meshnet.core.spec.tree import MAX_SIZE_MIB, parse_tree
 from meshnet.lab import raw_rules, scenario
 from meshnet.lab.loading import old_format
+from meshnet.lab.loading.completion import complete_layout, complete_variants
+from meshnet.lab.loading.spec_entry import SpecEntry
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
-from meshnet.lab.testbed.topology import ADDRESSES, DEVICES, Device, Layout, Shape
+from meshnet.lab.testbed.topology import DEVICES, Device, Layout, Shape, parse_host
 from meshnet.proxy.envoy.bootstrap import ClientHeader, DeclaredPort, Protocol
 
 SCENARIO_DIRECTORY = Path(__file__).parents[1] / "scenarios"
@@ -55,38 +52,16 @@ def _as_overrides(**fields: object) -> tuple[tuple[str, object], ...]:
     return tuple(fields.items())
 
 
-def _build_spec(kind: str = KIND, **sections: Any) -> AnySpec:
-    schema = HOST if kind == HOST_KIND else SPEC
-    own_keys = {field.attribute for field in schema.fields}
-    if foreign := [field.key for field in SCENARIO_SPEC.fields if field.attribute in sections.keys() - own_keys]:
-        raise InvalidValue(f"a spec of kind {kind} has no field {foreign[0]}", "remove it, or change the spec's kind")
-    if kind != HOST_KIND:
-        if sections.get("routing", Routing()).reply_interfaces:
-            raise InvalidValue(f"a spec of kind {kind} has no field routing.replyInterfaces", "add kind: Host")
-        return with_host_defaults(Spec(**sections), sections)
-    try:
-        spec = validate_host(HostSpec(**sections), _refuse_list)
-    except SpecError as error:  # the decoder would take this for a problem that it has recorded
-        raise InvalidValue("; ".join(error.problems), "correct the spec") from None
-    if spec.needs_supervisor:
-        raise InvalidValue("the lab doesn't run action: proxy, domains or unwrap", "use action: tproxy or redirect")
-    return spec
+def _join_lines(text: str) -> str:
+    return " ".join(line.strip() for line in text.splitlines() if line.strip())
 
 
-def _refuse_list(path: str, /, *, of_domains: bool = False) -> NoReturn:
-    raise UsageError(
-        f"a scenario cannot refer to the file {path}", f"list its entries in to.{'domains' if of_domains else 'cidrs'}"
-    )
-
-
-SPEC_KIND = Field("kind", SingleValue(ScalarType("", "a kind", HOST_KIND, choice(KIND, HOST_KIND))))
-ROUTING_FIELDS = {field.key: field for field in (*HOST_ROUTING, *ROUTING)}
-ANY_ROUTING = Field("routing", Section(Routing, tuple(ROUTING_FIELDS.values())))
-SCENARIO_SPEC = Section(
-    _build_spec, (SPEC_KIND, *{field.key: field for field in (*HOST.fields, *SPEC.fields, ANY_ROUTING)}.values())
+SCENARIO_SPEC = Section(SpecEntry, fields=(), is_embedded=True)
+TEXT = SingleValue(ScalarType("", "a string", "client", _join_lines, max_length=400, is_multiline=True))
+PROSE = SingleValue(
+    ScalarType("", "a paragraph", "Replies are lost", _join_lines, max_length=10_000, is_multiline=True)
 )
-TEXT = SingleValue(ScalarType("", "a string", "client", str, max_length=400))
-ADDRESS_NAME = SingleValue(ScalarType("", "an address name", "client", choice(*ADDRESSES)))
+ADDRESS_NAME = SingleValue(ScalarType("", "a host or an address", "client", parse_host))
 STEP = _fields(
     name=TEXT,
     do=SingleValue(_literal_type(scenario.Action)),
@@ -103,11 +78,11 @@ STEP = _fields(
     tls=SingleValue(_literal_type(scenario.ClientTls)),
     cgroup=SingleValue(CGROUP),
 )
-STEPS = SectionList(Section(Step, STEP), 20, ("name",), Step("client"))
+STEPS = SectionList(Section(Step, STEP), 100, ("name",), Step("client"))
 DECLARED = _fields(port=SingleValue(PORT), protocol=SingleValue(_literal_type(Protocol)))
 SIDECAR = _fields(
     kind=SingleValue(_literal_type(scenario.SidecarKind)),
-    declared=SectionList(Section(DeclaredPort, DECLARED), 9, ("port",), DeclaredPort(80)),
+    declared=SectionList(Section(DeclaredPort, DECLARED), 100, ("port",), DeclaredPort(80)),
     connectTo=SingleValue(CONNECT_TO),
     addressHeader=SingleValue(_literal_type(ClientHeader)),
     uid=SingleValue(ID),
@@ -118,12 +93,12 @@ SIDECAR = _fields(
 )
 APPLICATION = _fields(
     kind=SingleValue(_literal_type(scenario.ApplicationKind)),
-    ports=ScalarList(PORT, 9),
+    ports=ScalarList(PORT, 100),
     listens=SingleValue(_literal_type(scenario.Listens)),
     trustedHeader=SingleValue(_literal_type(ClientHeader)),
     uid=SingleValue(ID, optional=True),
 )
-RULES = ScalarType("", "a block of text", "rules: |", str, max_length=100_000, is_multiline=True)
+RULES = ScalarType("", "a block of text", "rules: |", str, max_length=MAX_SIZE_MIB << 20, is_multiline=True)
 POD_FIELDS = _fields(
     spec=SCENARIO_SPEC,
     rules=SingleValue(RULES),
@@ -155,10 +130,10 @@ TOPOLOGY = _fields(
     ),
 )
 SCENARIO_FIELDS = _fields(
-    about=TEXT,
-    symptom=TEXT,
-    cause=TEXT,
-    fix=TEXT,
+    about=PROSE,
+    symptom=PROSE,
+    cause=PROSE,
+    fix=PROSE,
     use=SingleValue(_literal_type(scenario.Use)),
     problemVariant=TEXT,
     fixVariant=TEXT,
@@ -176,7 +151,7 @@ def bundled_scenarios() -> tuple[Scenario, ...]:
 
 
 def parse_scenario(text: str, name: str) -> Scenario:
-    """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
+    """Parse the YAML text of a scenario, whose paths are relative to the file ``name``. Raises SpecError."""
     try:
         fields = _decode(text, name)
         about = fields.pop("about", "")
@@ -188,7 +163,10 @@ def parse_scenario(text: str, name: str) -> Scenario:
         problem_variant = fields.pop("problem_variant", "")
         fix_variant = fields.pop("fix_variant", "")
         use = fields.pop("use", "sidecar")
-        variants = tuple(_build_variant(fields, dict(variant_fields)) for variant_fields in overrides or [()])
+        base = _with_loaded_specs(fields, name)
+        own_fields = [_with_loaded_specs(dict(pairs), name) for pairs in overrides or [()]]
+        variants = complete_variants([_build_variant(base, own) for own in own_fields])
+        layout = complete_layout(layout, variants)
         return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant, use, cause)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
@@ -197,7 +175,8 @@ def parse_scenario(text: str, name: str) -> Scenario:
 def _decode(text: str, name: str) -> Any:
     schema = Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS))
     if re.search(r"(?m)^apiVersion:", text):
-        raise InvalidValue("this is a spec, not a scenario", "to try it in temporary namespaces, use `meshnet lab up`")
+        hint = "try it with `meshnet lab up`, or put its path or its indented text under a scenario's key spec"
+        raise InvalidValue("this is a spec, not a scenario", hint)
     if "cure" not in text or not old_format.is_old_format(parse_tree(text, name)):
         return load_document(schema, text, name)
     decoder = Decoder(name)
@@ -207,6 +186,10 @@ def _decode(text: str, name: str) -> Any:
     if decoder.problems:  # a converted file has no line numbers
         raise SpecError([f"{name}: {each.path}: {each.message}: {each.hint}" for each in decoder.problems])
     return fields
+
+
+def _with_loaded_specs(fields: dict[str, Any], name: str) -> dict[str, Any]:
+    return fields | {key: entry.load(name) for key, entry in fields.items() if isinstance(entry, SpecEntry)}
 
 
 def _build_variant(base: dict[str, Any], overrides: dict[str, Any]) -> Variant:
@@ -223,6 +206,9 @@ def _build_variant(base: dict[str, Any], overrides: dict[str, Any]) -> Variant:
     variant = Variant(**fields)
     if rules_text is not None:
         variant = _with_rules(variant, rules_text)
+    spec = variant.interception
+    if spec is not None and spec.families != "auto" and "families" not in fields:
+        variant = replace(variant, families=tuple(family for family in variant.families if family in spec.families))
     steps = []
     for step in variant.steps:
         override = step_overrides.pop(step.name, None)

@@ -12,7 +12,8 @@ from meshnet.core.model.errors import SpecError
 from meshnet.core.model.text import printable
 from meshnet.host.user_files import read_text
 from meshnet.lab.loading.loader import parse_scenario
-from meshnet.lab.scenario import Scenario
+from meshnet.lab.scenario import Scenario, Variant
+from meshnet.lab.testbed.topology import ADDRESSES, Layout, host_with
 
 EXAMPLE_STEP = "{name: client, expect: client}"
 NETWORK_SYSCTL = re.compile(r"net(?:\.[\w-]+)+|net(?:/\w[\w.-]*)+")
@@ -40,7 +41,7 @@ def _mistakes(scenario: Scenario) -> Iterator[str]:
     for key, name in (("problemVariant", scenario.problem_variant), ("fixVariant", scenario.fix_variant)):
         if name and "/" not in name and name not in names:
             yield f"{key}: no variant is named {name!r}: use one of {', '.join(map(repr, names))}"
-    hosts = scenario.layout.namespaces
+    performed = {step.name for run in scenario.runs for step in run.steps}
     for variant in scenario.variants:
         place = f"variant {variant.name!r}: " if variant.name else ""
         if not any(step.expect for step in variant.steps):
@@ -49,5 +50,19 @@ def _mistakes(scenario: Scenario) -> Iterator[str]:
             yield f"{place}nothing would run: list at least one entry in families and backends, or omit them"
         for key in (key for key, _ in variant.sysctls if not NETWORK_SYSCTL.fullmatch(key)):
             yield f"sysctls: {key} is not a network sysctl: use one such as net/ipv4/ip_forward"
-        for step in (step for step in variant.steps if step.origin not in hosts):
-            yield f"step {step.name!r}: the topology has no host {step.origin}: use one of {', '.join(hosts)}"
+        for step in (step for step in variant.steps if step.family and step.name not in performed):
+            yield f"step {step.name!r}: nothing runs with IPv{step.family}: change its address, or the families"
+        yield from _step_mistakes(variant, scenario.layout)
+
+
+def _step_mistakes(variant: Variant, layout: Layout) -> Iterator[str]:
+    hosts = layout.namespaces
+    services = {step.target for step in variant.steps if step.is_to_service}
+    for step in variant.steps:
+        place = f"step {step.name!r}"
+        if step.origin in ADDRESSES and step.origin not in hosts:
+            yield f"{place}: the topology has no host {step.origin}: use an address, or one of {', '.join(hosts)}"
+        if step.bound_address and host_with(step.origin) != "client":
+            yield f"{place}: the origin {step.origin} belongs to a host of the lab: use {host_with(step.origin)}"
+        if step.target in services and not step.is_to_service:
+            yield f"{place}: {step.target} can't be both the pod's Service and a server outside: use two addresses"

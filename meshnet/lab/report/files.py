@@ -13,6 +13,7 @@ from typing import Any
 from meshnet.compat import with_old_keys
 from meshnet.core.model.layout import paragraph, table
 from meshnet.lab.report.evidence import format_evidence, format_packets
+from meshnet.lab.report.headlines import failure_headlines
 from meshnet.lab.report.outcomes import (
     NO_PREDICTION,
     VariantResult,
@@ -23,7 +24,7 @@ from meshnet.lab.report.outcomes import (
     split_outcome,
 )
 from meshnet.lab.report.page import render_page
-from meshnet.lab.report.rule_diff import rule_diff
+from meshnet.lab.report.rule_diff import rule_diff, spec_changes
 from meshnet.lab.runs.runner import ScenarioResult
 
 
@@ -73,6 +74,11 @@ def differences(result: ScenarioResult) -> list[tuple[str, ...]]:
 
 
 def format_summary(results: Sequence[ScenarioResult]) -> str:
+    """Return what went wrong, if anything, and then the results."""
+    return "\n\n".join([*failure_headlines(results), _format_results(results)])
+
+
+def _format_results(results: Sequence[ScenarioResult]) -> str:
     """Return a table of results per scenario, followed by the evidence for each kind of failure."""
     counts = [
         (
@@ -105,7 +111,8 @@ def _failures(result: ScenarioResult) -> list[str]:
             alike.setdefault((record["error"], *failed_steps), []).append(record)
     parts = []
     for first, *others in alike.values():
-        lines = [f"{result.scenario.name}, {first['name']}:", *first["error"].splitlines(), *format_evidence(first)]
+        evidence = format_evidence(first | {"decoded": ()})  # the decoded frames mostly repeat the packets
+        lines = [f"{result.scenario.name}, {first['name']}:", *first["error"].splitlines(), *evidence]
         if others:
             lines.append(f"(runs that fail in the same steps: {len(others)} more. --report DIR saves their evidence)")
         parts.append("\n  ".join(lines))
@@ -136,7 +143,7 @@ def format_stories(results: Sequence[ScenarioResult], referenced: Sequence[Scena
     """
     variants = [variant for result in (*results, *referenced) for variant in group_by_variant(result)]
     stories = ("\n".join(_story(result, variants)) for result in results)
-    return "\n\n".join([*stories, format_summary(results)])
+    return "\n\n".join([*failure_headlines(results), *stories, _format_results(results)])
 
 
 def _story(result: ScenarioResult, all_variants: list[VariantResult]) -> list[str]:
@@ -144,6 +151,7 @@ def _story(result: ScenarioResult, all_variants: list[VariantResult]) -> list[st
     lines = [f"== {scenario.name}: {scenario.about}".removesuffix(": ")]
     descriptions = {"symptom": scenario.symptom, "cause": scenario.cause, "fix": scenario.fix}
     lines += [paragraph(text, f"   {key}: ") for key, text in descriptions.items() if text]
+    lines += [f"   the fix sets {line}" for line in spec_changes(scenario)]
     lines += [f"   see: {url}" for url in scenario.references]
     if changes := rule_diff(scenario):
         lines += ["", "   what differs (- only in the problem, + only in the fix):"]
@@ -162,7 +170,7 @@ def _story(result: ScenarioResult, all_variants: list[VariantResult]) -> list[st
 def _example_run(role: str, variant: VariantResult) -> list[str]:
     run, record = variant.shown_run
     lines = [f"-- the {role}, {record.get('mode', 'measured')} in {variant.scenario_name} ({run.name})"]
-    lines += [f"   {step.title}: {split_outcome(record, step)[0]}" for step in variant.checked_steps]
+    lines += [f"   {step.title}: {split_outcome(record, step)[0]}" for step in run.steps if step.expect]
     return lines + [f"   {line}" for line in (*record["error"].splitlines(), *format_packets(record))]
 
 

@@ -1,6 +1,6 @@
 """Group a scenario's measurements by variant, and rate each outcome for the report page.
 
-A rating is independent of what the scenario expected: a bug that was reproduced as expected is still rated "bad".
+A bug that was reproduced as expected is rated "bad". Whatever a fix is meant to do never is, even a refusal.
 """
 
 from __future__ import annotations
@@ -9,9 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from meshnet.core.model.spec import Spec
 from meshnet.lab.runs.runner import ScenarioResult
-from meshnet.lab.scenario import LOOP, Run, Step, Variant
+from meshnet.lab.scenario import LOOP, Run, Scenario, Step, Variant
 from meshnet.lab.scenario import changing_steps as changing_steps
 from meshnet.lab.testbed.redis import ADMITTED, DENIED
 from meshnet.lab.testbed.topology import ADDRESSES, address_name
@@ -20,6 +19,13 @@ Rating = Literal["good", "bad", "neutral"]
 NO_PREDICTION = "-"
 NOT_MEASURED = "not measured"
 FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
+PATHS = {
+    "direct": "not intercepted",
+    "inbound": "via the inbound proxy",
+    "outbound": "via the outbound proxy",
+    "both": "via both proxies",
+}
+"""What each value of a step's ``through`` means."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,44 +37,53 @@ class VariantResult:
     runs: tuple[tuple[Run, dict[str, Any]], ...]
 
     @property
-    def mode(self) -> str:
-        """The inbound interception mode: "redirect", "tproxy" or "none"."""
-        if self.variant.rules is not None:
-            return self.variant.rules.mode
-        return self.variant.spec.inbound.mode if isinstance(self.variant.spec, Spec) else "none"
-
-    @property
     def checked_steps(self) -> list[Step]:
         """The steps that have an expected outcome. The other steps only prepare the pod."""
-        return [step for step in self.variant.steps if step.expect]
+        return [step for step in self.variant.steps if step.expect and self.runs_of(step)]
 
     @property
     def shown_run(self) -> tuple[Run, dict[str, Any]]:
         """The first run with an unexpected result, or else the first run."""
         return next(((run, record) for run, record in self.runs if not record["ok"]), self.runs[0])
 
-    def outcomes(self, step: Step) -> tuple[str, ...]:
-        """Return the distinct outcomes of a step across all backends and address families."""
-        outcomes_and_listeners = (split_outcome(record, step) for _, record in self.runs)
-        return tuple(dict.fromkeys(outcome for outcome, _ in outcomes_and_listeners))
+    def runs_of(self, step: Step) -> list[tuple[Run, dict[str, Any]]]:
+        """Return the runs that check a step. A step with an IP address is checked in only one family."""
+        return [(run, record) for run, record in self.runs if step.name in record["expected"]]
+
+    def shown_run_of(self, step: Step) -> tuple[Run, dict[str, Any]]:
+        """Return the first run in which a step is not as expected, or else preferably the ``shown_run``."""
+        runs = self.runs_of(step)
+        for run, record in runs:
+            if not is_as_expected(record, step.name):
+                return run, record
+        return self.shown_run if self.shown_run in runs else runs[0]
 
     def rate(self, step: Step, run: Run, record: dict[str, Any]) -> Rating:
-        """Rate a step of one run. Other uses than a sidecar have various goals, so their fix is the measure."""
+        """Rate a step of one run by the scenario's goal, which is what its fix expects."""
         outcome, _ = split_outcome(record, step)
-        scenario = run.scenario
-        if scenario.use == "sidecar" or is_failure(outcome) or is_predicted(record):
-            return rate(step, outcome)
-        fix_steps = (each for fix in scenario.variants if fix.name == scenario.fix_variant for each in fix.steps)
-        goal = next((each for each in fix_steps if each.name == step.name), step)
-        if record["measured"][step.name] != goal.expected(run.family):
+        if step.name in record["expected"] and not is_as_expected(record, step.name):
             return "bad"
-        return "good" if step.name in changing_steps(scenario) else "neutral"
+        scenario = run.scenario
+        by_address = rate(step, outcome)
+        goal = _goal(scenario, step)
+        if goal is None:
+            return by_address
+        if not expect_the_same(step, goal):
+            is_other_solution = scenario.use == "sidecar" and self.variant.name != scenario.problem_variant
+            return by_address if is_other_solution else "bad"
+        return "good" if by_address == "good" or step.name in changing_steps(scenario) else "neutral"
 
-    def bad_steps(self) -> list[Step]:
-        """Return the steps that failed or lost the client's address in any run."""
-        return [
-            step for step in self.checked_steps if any(rate(step, outcome) == "bad" for outcome in self.outcomes(step))
-        ]
+
+def _goal(scenario: Scenario, step: Step) -> Step | None:
+    """Return a step as the scenario's own fix has it. Without a problem or a fix, each step is its own goal."""
+    if not (scenario.problem_variant or scenario.fix_variant):
+        return step
+    fix_steps = (each for fix in scenario.variants if fix.name == scenario.fix_variant for each in fix.steps)
+    return next((each for each in fix_steps if each.name == step.name), None)
+
+
+def expect_the_same(step: Step, other: Step) -> bool:
+    return (step.expect, step.through) == (other.expect, other.through)
 
 
 def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
@@ -115,9 +130,11 @@ def rate(step: Step, outcome: str) -> Rating:
         return "good"
     if outcome in (ADMITTED, DENIED):  # protected mode is meant to admit only the pod itself
         return "good" if (outcome == ADMITTED) == (step.origin == "pod") else "bad"
+    if outcome == step.origin:
+        return "good"
     apparent_client = address_name(outcome)
     # A name that ends in "-second" is the address of that host's second interface.
-    is_outbound_or_loopback = step.target in ("remote", "client-second", "loopback")
+    is_outbound_or_loopback = step.server_host == "client" or step.target == "loopback"
     if apparent_client not in ADDRESSES or is_outbound_or_loopback:
         return "neutral"
     return "good" if apparent_client.removesuffix("-second") == step.origin else "bad"
@@ -140,7 +157,7 @@ def measurement_rows(result: VariantResult) -> Iterator[tuple[tuple[str, ...], s
     """Yield (cells, measured, as expected) for each step and family. Backends with the same outcome share a row."""
     for step in result.checked_steps:
         backends_by_outcome: dict[tuple[int, str, str, str, bool], list[str]] = {}
-        for run, record in result.runs:
+        for run, record in result.runs_of(step):
             expected = record["expected"][step.name]
             predicted = record["predicted"].get(step.name, NO_PREDICTION)
             measured = record["measured"].get(step.name, NOT_MEASURED)

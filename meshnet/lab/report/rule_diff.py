@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from difflib import SequenceMatcher
 from functools import cache
 
 from meshnet.core.compiler.pipeline import compile_spec
-from meshnet.core.model.cidr import Family, parse_cidr
+from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import MeshnetError
-from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import AnySpec
+from meshnet.core.model.rule_id import RuleId, find_rule_ids
+from meshnet.core.model.spec import Spec
+from meshnet.core.model.value import replace
 from meshnet.core.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.core.render.comments import explained_lines, with_comments
 from meshnet.core.render.plan import render
+from meshnet.core.spec.document import to_document
 from meshnet.lab.loading.catalog import all_scenarios
 from meshnet.lab.raw_rules import tool_inputs
 from meshnet.lab.runs.host_roles import lab_containers
 from meshnet.lab.runs.testbed import sidecar_settings
 from meshnet.lab.scenario import ForeignRules, Run, Scenario
-from meshnet.lab.testbed.topology import ADDRESSES
+from meshnet.lab.spec_defaults import lab_facts
 
 RULE_COMMENT = re.compile(r' -m comment --comment "[^"]*"')
 OTHER_ORDER = "# The rules are the same, but their order differs."
@@ -51,6 +55,24 @@ def rule_diff(scenario: Scenario) -> list[str]:
     if not lines and list(before) != list(after):
         return [OTHER_ORDER, *_moved_lines(list(before), list(after))]
     return with_comments(lines).splitlines() or [SAME_RULES]
+
+
+def spec_changes(scenario: Scenario) -> list[str]:
+    """Return each field of a pod's spec that the fix changes, such as ``inbound.originalSource: true``."""
+    runs = (_find_run(scenario, name) for name in (scenario.problem_variant, scenario.fix_variant))
+    specs = [run.variant.spec for run in runs if run and isinstance(run.variant.spec, Spec)]
+    if len(specs) < 2:
+        return []
+    before, after = (list(_field_lines(spec)) for spec in specs)
+    return [line for line in after if line not in before]
+
+
+def _field_lines(spec: Spec) -> Iterator[str]:
+    for name, content in to_document(spec, complete=True).items():
+        if isinstance(content, dict):
+            yield from (f"{name}.{key}: {json.dumps(setting)}" for key, setting in content.items())
+        else:
+            yield f"{name}: {json.dumps(content)}"
 
 
 def _moved_lines(before: list[str], after: list[str]) -> Iterator[str]:
@@ -111,8 +133,8 @@ def _foreign_lines(rules: ForeignRules, family: Family) -> Iterator[str]:
 
 
 def _spec_lines(spec: AnySpec, scenario: Scenario, family: Family) -> Setup:
-    node = tuple(map(parse_cidr, ADDRESSES["node"].values()))
-    plan = render(compile_spec(spec, Facts(node=node, containers=lab_containers(spec, scenario.layout))))
+    facts = replace(lab_facts(spec), containers=lab_containers(spec, scenario.layout))
+    plan = render(compile_spec(spec, facts))
     lines: Setup = {}
     for step in steps_for_empty_namespace(plan):
         if step.family == family and step.routing:
@@ -125,10 +147,13 @@ def _spec_lines(spec: AnySpec, scenario: Scenario, family: Family) -> Setup:
 def _iptables_lines(script: Setup) -> Setup:
     """Return the rules of an input for iptables-restore, each with its table and without its id."""
     table = ""
-    rules = {}
+    rules: Setup = {}
+    clash_rules: Setup = {}
     for line, reason in script.items():
         if line.startswith("*"):
             table = line[1:]
         elif line.startswith("-"):
-            rules[f"-t {table} {RULE_COMMENT.sub('', line)}"] = reason
-    return rules
+            is_clash = any(RuleId(rule_id).is_clash for rule_id in find_rule_ids(line))
+            group = clash_rules if is_clash else rules
+            group[f"-t {table} {RULE_COMMENT.sub('', line)}"] = reason
+    return rules | clash_rules  # the many rules for a rare case would hide the few that matter

@@ -13,8 +13,8 @@ PORT = 80
 HAPROXY_UID = 1000
 
 
-def start_balancer(namespace: Enterable, target: str, mode: Balancer) -> Child:
-    """Start HAProxy, forwarding port 80 (IPv4 and IPv6) to port 80 of ``target``.
+def start_balancer(namespace: Enterable, target: str, mode: Balancer, port: int = PORT) -> Child:
+    """Start HAProxy, forwarding ``port`` (IPv4 and IPv6) to the same port of ``target``.
 
     Raises ToolError if HAProxy is missing or fails to start.
     """
@@ -22,15 +22,15 @@ def start_balancer(namespace: Enterable, target: str, mode: Balancer) -> Child:
         "haproxy",
         [haproxy_binary(), "-db", "-f", "haproxy.cfg"],
         namespace,
-        files={"haproxy.cfg": balancer_configuration(target, mode)},
+        files={"haproxy.cfg": balancer_configuration(target, mode, port)},
         uid=HAPROXY_UID,
         gid=HAPROXY_UID,
         capabilities=(CAP_NET_BIND_SERVICE,),
-        ready=lambda child: is_listening(child.pid, PORT),
+        ready=lambda child: is_listening(child.pid, port),
     )
 
 
-def balancer_configuration(target: str, mode: Balancer) -> str:
+def balancer_configuration(target: str, mode: Balancer, port: int = PORT) -> str:
     """Return the text of haproxy.cfg. ``mode`` selects the header, if any, that carries the client's address."""
     proxy_option = " send-proxy-v2" if mode == "proxy-protocol" else ""
     host = f"[{target}]" if ":" in target else target
@@ -46,9 +46,9 @@ def balancer_configuration(target: str, mode: Balancer) -> str:
         "    http-reuse never",
         "listen pod",
         # A dual-stack socket would report IPv4 clients as ::ffff:192.0.2.1, which Envoy treats as IPv6.
-        f"    bind 0.0.0.0:{PORT}",
-        *([f"    bind :::{PORT} v6only"] if 6 in kernel_families() else []),
-        f"    server pod {host}:{PORT}{proxy_option}",
+        f"    bind 0.0.0.0:{port}",
+        *([f"    bind :::{port} v6only"] if 6 in kernel_families() else []),
+        f"    server pod {host}:{port}{proxy_option}",
         "",
     )
     return "\n".join(lines)

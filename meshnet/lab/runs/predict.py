@@ -8,7 +8,6 @@ Only steps that send a single request are predicted. Steps that use an open conn
 from __future__ import annotations
 
 from meshnet.core.model.cidr import Family, parse_cidr
-from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.observed.network import Listener
 from meshnet.core.model.spec import Spec
@@ -24,7 +23,8 @@ from meshnet.lab.raw_rules import simulated_rules, tool_inputs
 from meshnet.lab.runs.host_roles import front_proxy
 from meshnet.lab.runs.testbed import sidecar_settings
 from meshnet.lab.scenario import CLIENT_STEP, ENVOY_ERROR, LOOP, OWN_POD_STEP, Run, Step, Variant
-from meshnet.lab.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
+from meshnet.lab.spec_defaults import lab_facts
+from meshnet.lab.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH, address, host_with, is_outside_address
 from meshnet.proxy.envoy.bootstrap import DeclaredPort
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import SimulatedNamespace
@@ -39,15 +39,15 @@ def predict_outcomes(run: Run) -> dict[str, str]:
     if not _can_simulate(variant):
         return {}
     pod = _simulated_pod(run)
-    behaviour = _sidecar_behaviour(run)
     outcomes = {}
-    for step in variant.steps:
+    for step in run.steps:
         if step.do == "remove":  # the simulated pod keeps its rules
             break
         flow = _step_flow(run, step) if step.do == "request" and step.target == "pod" else None
         is_served = step.port in (variant.sidecar.front_port, *variant.application.ports)
         if flow is not None and is_served and step.transport == "tcp":
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
+            behaviour = _sidecar_behaviour(run, step.port)
             outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
             speaks_http = (
                 variant.sidecar.kind == "envoy" and DeclaredPort(step.port, "http") in variant.sidecar.declared
@@ -94,7 +94,9 @@ def simulate_step(run: Run, step: Step) -> ConversationTrace | None:
     The connection must go to the pod, and come from either a neighbouring host or the pod itself.
     """
     flow = _step_flow(run, step) if step.target == "pod" else None
-    return simulate_connection(_simulated_pod(run), flow, _sidecar_behaviour(run)) if flow is not None else None
+    if flow is None:
+        return None
+    return simulate_connection(_simulated_pod(run), flow, _sidecar_behaviour(run, step.port))
 
 
 def _predict_outcome(
@@ -115,12 +117,13 @@ def _predict_outcome(
 def _step_flow(run: Run, step: Step) -> Flow | None:
     """Return the flow for a step's connection, or None if its origin or target is not supported."""
     family = run.family
-    target = address_to_int(ADDRESSES[step.target][family])
+    target = address_to_int(address(step.target, family))
     pod = address_to_int(ADDRESSES["pod"][family])
-    if step.origin in NEIGHBOURS and step.target == "pod":
-        source = address_to_int(ADDRESSES[step.origin][family])
+    if host_with(step.origin) in NEIGHBOURS and step.target == "pod":
+        source = address_to_int(address(step.origin, family))
         return Flow("in", family, "tcp", source, target, port=step.port, interface="eth0")
-    if step.origin != "pod" or step.target not in (*NEIGHBOURS, "pod", "remote"):
+    has_known_route = step.target in (*NEIGHBOURS, "pod", "remote") or is_outside_address(step.target)
+    if step.origin != "pod" or not has_known_route:
         return None
     uid = step.uid if step.uid is not None else run.variant.application.uid or 0
     link = "lo" if step.target == "pod" else "eth0"
@@ -140,10 +143,10 @@ def _simulated_pod(run: Run) -> SimulatedNamespace:
         routing = ScriptRoutes(tool_inputs(variant.rules).ip)
         network = bare_network(settings, route_localnet=localnet or variant.rules.route_localnet)
         network = replace(network, routes=(*network.routes, *routing.routes), policy_rules=tuple(routing.policy_rules))
-        network = with_loopback_addresses(network, [parse_cidr(ADDRESSES["passthrough"][6])])
+        passthrough = parse_cidr(sidecar_settings(run).passthrough_address(run.family))
+        network = with_loopback_addresses(replace(network, sets=loaded.sets), [passthrough])
     elif variant.spec is not None:
-        facts = Facts(node=tuple(map(parse_cidr, ADDRESSES["node"].values())))
-        loaded = rules_from_spec(variant.spec, (run.family,), facts=facts)
+        loaded = rules_from_spec(variant.spec, (run.family,), facts=lab_facts(variant.spec))
         network = simulated_network(loaded, Packet(), settings, route_localnet=localnet)
     return SimulatedNamespace(
         loaded.rules, replace(network, listeners=_listeners(run), assume_listeners=False), loaded.proxies
@@ -161,8 +164,8 @@ def _listeners(run: Run) -> tuple[Listener, ...]:
     )
 
 
-def _sidecar_behaviour(run: Run) -> ProxyModel:
-    """Convert the run's sidecar settings to the simulator's model of a sidecar."""
+def _sidecar_behaviour(run: Run, port: int = 80) -> ProxyModel:
+    """Convert the run's sidecar settings to the simulator's model of a sidecar, for a connection to ``port``."""
     settings = sidecar_settings(run)
     family = run.family
     if run.variant.sidecar.front_port:
@@ -183,7 +186,7 @@ def _sidecar_behaviour(run: Run) -> ProxyModel:
         inbound_port=settings.inbound_ports.first,
         outbound_port=settings.outbound_port,
         transparent=settings.transparent,
-        connect_to=(address_to_int(ADDRESSES["loopback"][family]), 80) if connects_to_loopback else None,
+        connect_to=(address_to_int(ADDRESSES["loopback"][family]), port) if connects_to_loopback else None,
         bind=None if keeps_source or connects_to_loopback else address_to_int(settings.passthrough_address(family)),
         uses_client_address=keeps_source,
         mark=settings.inbound_mark if keeps_source else 0,

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.core.model.errors import EXIT_FAILED, MeshnetError
+from meshnet.core.model.spec import Spec
 from meshnet.lab.diagram.arrows import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.diagram.host_arrows import StepStart, build_leg_arrows
 from meshnet.lab.diagram.packets import TCP, UDP
@@ -46,7 +47,7 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
     signal.alarm(RUN_TIMEOUT_SECONDS)
     try:
         with testbed:
-            for step in run.variant.steps:
+            for step in run.steps:
                 testbed.step_starts.append((time.time_ns(), step.title))
                 measured[step.name] = run_step(testbed, step)
             testbed.collect_frames()
@@ -72,7 +73,8 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
     frames = testbed.frames
     if run.variant.application.kind == "zookeeper":
         frames = [frame for frame in frames if is_inbound_election_handshake(frame)]
-    arrows, omitted = _draw(run, testbed, frames)
+    failed_steps = [step.title for step in run.steps if measured.get(step.name) != run.expected.get(step.name)]
+    arrows, omitted = _draw(run, testbed, frames, failed_steps)
     snapshot = testbed.snapshots[0] if testbed.snapshots else None
     return empty_record(run) | {
         "measured": measured,
@@ -116,19 +118,27 @@ def empty_record(run: Run) -> dict[str, Any]:
     }
 
 
-def _draw(run: Run, testbed: Testbed, frames: list[Frame]) -> tuple[list[Arrow], int]:
+def _draw(run: Run, testbed: Testbed, frames: list[Frame], failed_steps: list[str]) -> tuple[list[Arrow], int]:
     if run.scenario.use != "sidecar":
         steps = [
             StepStart(time_ns, name, name in testbed.proxied_steps, UDP if step.transport == "udp" else TCP)
-            for (time_ns, name), step in zip(testbed.step_starts, run.variant.steps, strict=False)
+            for (time_ns, name), step in zip(testbed.step_starts, run.steps, strict=False)
         ]
         return build_leg_arrows(frames, steps)
-    traits = SidecarTraits(
+    return build_arrows(frames, sidecar_traits(run), testbed.step_starts, failed_steps)
+
+
+def sidecar_traits(run: Run) -> SidecarTraits:
+    """Return what tells the packets of a run's sidecar from those of its application."""
+    settings = sidecar_settings(run)
+    spec = run.variant.interception or Spec()
+    proxy_uids = {settings.uid, *spec.sidecar.uids} - {None, 0}  # root may be any process
+    return SidecarTraits(
         SEGMENT_SIZES,
-        connects_to_loopback=sidecar_settings(run).connect_to == "loopback",
         has_sidecar=run.variant.sidecar.kind != "none",
+        ports=(*settings.listener_ports, *settings.udp_listener_ports, spec.dns.port),
+        own_steps=tuple(step.title for step in run.steps if step.origin != "pod" or step.uid in proxy_uids),
     )
-    return build_arrows(frames, traits, testbed.step_starts)
 
 
 def _decode(frames: list[Frame]) -> list[str]:

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -88,21 +89,24 @@ def _step_endpoints(testbed: Testbed, step: Step) -> Endpoints:
     default_uid = testbed.variant.application.uid if step.origin == "pod" else None
     uid = default_uid if step.uid is None else step.uid
     host = address(step.target, testbed.family)
-    return Endpoints(testbed.namespace(step.origin), testbed.family, host, step.port, uid, step.source_port)
+    namespace = testbed.namespace(step.origin)
+    return Endpoints(namespace, testbed.family, host, step.port, uid, step.source_port, step.bound_address)
 
 
 def _send_request(testbed: Testbed, step: Step) -> str:
     """Send one request and return the client address that the application saw. For nginx, use its access log."""
     if step.transport == "udp":
         return request_over_udp(_step_endpoints(testbed, step))
-    log_length = len(testbed.access_log())
+    earlier_lines = Counter(testbed.access_log())
     tls = None if step.tls == "none" else client_context(with_certificate=step.tls == "certificate")
     with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot, tls) as connection:
         failure = connection.connect()
         outcome = failure or connection.request(close=True)
-    if testbed.variant.application.kind == "nginx" and _is_address(outcome):
-        wait_until(lambda: len(testbed.access_log()) > log_length, seconds=2.0)
-        logged = testbed.access_log()[log_length:]
+    application = testbed.variant.application
+    is_to_application = testbed.variant.server_host(step) in ("pod", application.host)
+    if application.kind == "nginx" and is_to_application and _is_address(outcome):
+        wait_until(lambda: len(testbed.access_log()) > earlier_lines.total(), seconds=2.0)
+        logged = list(Counter(testbed.access_log()) - earlier_lines)  # each port has its own log
         outcome = logged[0].split()[0] if logged else "nothing in the access log"
     if not _is_address(outcome):  # the request failed, so record the pod's sockets for the report
         testbed.take_snapshot()

@@ -9,17 +9,20 @@ from typing import Any
 from meshnet.core.kernel import links
 from meshnet.core.kernel.netfilter.xtables import Xtables
 from meshnet.core.kernel.netns import Namespace
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Family, parse_cidr
 from meshnet.core.model.host_spec import HostSpec
+from meshnet.core.model.names import DNS_PROXY_PORT
 from meshnet.core.model.ports import PortRange
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
 from meshnet.lab.diagram.host_arrows import BACKEND_INTERFACE
-from meshnet.lab.raw_rules import load_rules
+from meshnet.lab.raw_rules import adds_own_addresses, load_rules, tool_inputs
 from meshnet.lab.runs import host_roles
 from meshnet.lab.runs.balancer import start_balancer
 from meshnet.lab.runs.evidence import Snapshot, matched_rules, take_snapshot
-from meshnet.lab.scenario import Run
+from meshnet.lab.runs.service_address import add_services
+from meshnet.lab.scenario import Run, Step
+from meshnet.lab.spec_defaults import declared_ports, lab_facts
 from meshnet.lab.testbed import proxies, redis, servers
 from meshnet.lab.testbed.capture import Capture, Frame
 from meshnet.lab.testbed.client import HttpConnection
@@ -27,7 +30,15 @@ from meshnet.lab.testbed.network import kernel_families, usable
 from meshnet.lab.testbed.process import Child, start, start_application
 from meshnet.lab.testbed.servers import Counts
 from meshnet.lab.testbed.services import Services
-from meshnet.lab.testbed.topology import ADDRESSES, POD_MAC, Topology, address
+from meshnet.lab.testbed.topology import (
+    ADDRESSES,
+    POD_MAC,
+    Topology,
+    address,
+    addresses_of,
+    host_with,
+    is_outside_address,
+)
 from meshnet.proxy.envoy.bootstrap import EnvoyOptions
 from meshnet.proxy.runtime.launch import module_command
 from meshnet.proxy.settings import Settings, settings_from_spec
@@ -98,17 +109,7 @@ class Testbed:
             for pod in self.pods:
                 with self._in_proxy_cgroup():
                     self._start_sidecar(pod)
-            targets_outside_pod = ("remote", "client", "client-second")
-            if any(step.target in targets_outside_pod for step in self.variant.steps):
-                udp_hosts = list(usable(ADDRESSES["remote"]).values()) if self.variant.sends_datagrams else []
-                for port in self.variant.remote_ports:
-                    server = start_application(self.topology.client, port=port, udp_hosts=udp_hosts)
-                    name = "application outside" + ("" if port == 80 else f" on {port}")
-                    self.applications[name] = self._stack.enter_context(server)
-            if self.variant.balancer != "none":
-                target = ADDRESSES["pod"][self.family]
-                balancer = start_balancer(self.topology["second-pod"], target, self.variant.balancer)
-                self.applications["balancer"] = self._stack.enter_context(balancer)
+            self._start_other_servers()
             if any(step.do == "dns" for step in self.variant.steps):
                 self._start_resolvers()
             self.collect_frames().clear()  # discard the packets sent during start-up
@@ -123,21 +124,21 @@ class Testbed:
         self._stack.close()
 
     def namespace(self, name: str) -> Namespace:
-        """Return the namespace for a name such as "client" or "pod". "pod-second", the pod's eth1, maps to the pod."""
-        return self.topology[name.removesuffix("-second")]
+        """Return the namespace that has an address, or a name such as "client" or "pod-second"."""
+        return self.topology[host_with(name)]
 
     def apply(self, pod: str = "pod") -> None:
         """Install the variant's spec or raw rules in a pod."""
         if self.variant.spec is not None:
-            # Run from the node's namespace, as the CNI plugin does, so that meshnet can find the node's addresses.
-            node = self.topology.namespaces.get("node")
-            with node.entered() if node else contextlib.nullcontext(), self._session(pod) as session:
+            with self._session(pod) as session:
                 containers = host_roles.lab_containers(self.variant.spec, self.run.scenario.layout)
-                session.facts = replace(session.facts, containers=containers)
+                session.facts = replace(lab_facts(self.variant.spec, session.facts), containers=containers)
                 session.apply(host_roles.with_lab_cgroups(self.variant.spec, self.services))
         elif self.variant.rules is not None:
             with self.topology[pod].entered():
                 load_rules(self.variant.rules.text, self.run.backend, self.family)
+            for key, number in tool_inputs(self.variant.rules).sysctls.items():
+                links.write_sysctl(self.topology[pod], key, number)
 
     def remove(self, pod: str = "pod") -> None:
         """Remove meshnet's rules from a pod."""
@@ -188,7 +189,7 @@ class Testbed:
 
     def logs(self) -> dict[str, str]:
         """Return each server's stderr output by server name."""
-        sidecars = {f"sidecar in {name}": sidecar.child.stderr for name, sidecar in self.sidecars.items()}
+        sidecars = {f"sidecar in {name}": sidecar.log for name, sidecar in self.sidecars.items()}
         return {**sidecars, **{name: child.stderr for name, child in self.applications.items()}}
 
     def settings(self) -> Settings:
@@ -201,26 +202,27 @@ class Testbed:
     def _start_capture(self) -> None:
         layout = self.run.scenario.layout
         interfaces = ["eth0", "lo", "eth1"] if layout.second_interface else ["eth0", "lo"]
-        if layout.guest and self.run.scenario.use != "sidecar":
+        if layout.guest:
             interfaces.append(layout.guest_interface)
         self._capture = self._stack.enter_context(Capture(self.topology.pod, tuple(interfaces)))
         if layout.backend:
             self._backend_capture = self._stack.enter_context(Capture(self.topology["backend"], ("eth0",)))
 
     def _configure_network(self) -> None:
-        """Set up the sysctls, policy routing, other rules and service address that the variant needs."""
+        """Set up the sysctls, policy routing, other rules and addresses that the variant needs."""
         rules = self.variant.rules
         pod = self.topology.pod
         if rules is not None:
             links.write_sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
             if rules.policy_routing:
                 links.add_local_route(pod, "0.0.0.0/0", table=133, mark=1337)
-            if self.family == 6:  # unlike 127.0.0.6, this address isn't local by default
+            if self.family == 6 and not adds_own_addresses(
+                rules
+            ):  # unlike 127.0.0.6, this address isn't local by default
                 links.add_address(pod, "lo", f"{address('passthrough', 6)}/128")
         for key, number in self.variant.sysctls:
             links.write_sysctl(pod, key, number)
-        if any(step.target == "service" for step in self.variant.steps):
-            self._add_service()
+        self._add_addresses()
         masquerade = self.variant.masquerade
         application = self.variant.application
         link = "eth0"
@@ -233,45 +235,73 @@ class Testbed:
             with self._session("backend") as session:
                 session.apply(self.variant.backend_spec)
 
-    def _add_service(self) -> None:
-        """Imitate kube-proxy on the node: DNAT the service address to the pod, and masquerade hairpin traffic."""
-        for family in self.topology.families:
-            pod = address("pod", family)
-            service = address("service", family)
-            target = f"{pod}:80" if family == 4 else f"[{pod}]:80"
-            text = (
-                f"*nat\n-A PREROUTING -d {service} -p tcp --dport 80 -j DNAT --to-destination {target}\n"
-                f"-A POSTROUTING -s {pod} -d {pod} -j MASQUERADE\nCOMMIT\n"
-            )
-            with self.topology["node"].entered():
-                Xtables("legacy").restore(family, text)
+    def _add_addresses(self) -> None:
+        """Add the Services, and the addresses outside the lab, that the steps use."""
+        steps = self.variant.steps
+        hosts = [step.origin for step in steps] + [step.target for step in steps if not step.is_to_service]
+        for host in filter(is_outside_address, hosts):
+            self.topology.add_outside(parse_cidr(host))
+        for network in self.variant.remote_networks:
+            self.topology.add_outside(network)
+        add_services(self.topology, steps)
 
     def _start_applications(self) -> None:
-        """Start one server for each application port, in the pod, the guest or the backend host."""
+        """Start the application on its ports, in the pod, the guest or the backend host."""
         application = self.variant.application
-        namespace = self.topology[application.listens if application.listens in ("backend", "guest") else "pod"]
+        namespace = self.topology[application.host]
         addresses = ADDRESSES.get(application.listens)
+        uid = application.uid
+        if application.kind == "echo":
+            hosts = list(usable(addresses or proxies.WILDCARD).values())
+            udp_hosts = hosts if self.variant.sends_datagrams else []
+            ports = application.ports
+            child = start_application(namespace, ports=ports, uid=uid, gid=uid, hosts=hosts, udp_hosts=udp_hosts)
+            self._add_server(f"application on {', '.join(map(str, ports))}", child)
+            return
+        settings = self.settings()
         for port in application.ports:
             if application.kind == "nginx":
-                sidecar_addresses = ("127.0.0.6", "::6", "127.0.0.1", "::1")
                 child = servers.start_nginx(
                     namespace,
                     port=port,
-                    uid=application.uid,
-                    gid=application.uid,
+                    uid=uid,
+                    gid=uid,
                     families=self.topology.families,
                     trusted_header=application.trusted_header,
-                    trusted=sidecar_addresses,
+                    trusted=(settings.passthrough4, settings.passthrough6, *ADDRESSES["loopback"].values()),
                     hosts=addresses or servers.ANY_HOST,
                 )
-            elif application.kind == "redis":
-                child = redis.start_redis(namespace, port=port, uid=application.uid)
             else:
-                bind_hosts = list(usable(addresses or proxies.WILDCARD).values())
-                udp_hosts = bind_hosts if self.variant.sends_datagrams else []
-                uid = application.uid
-                child = start_application(namespace, port=port, uid=uid, gid=uid, hosts=bind_hosts, udp_hosts=udp_hosts)
-            self.applications[f"application on {port}"] = self._stack.enter_context(child)
+                child = redis.start_redis(namespace, port=port, uid=uid)
+            self._add_server(f"application on {port}", child)
+
+    def _start_other_servers(self) -> None:
+        """Start the load balancer, and an echo server on each other host that a step connects to."""
+        for host in self.topology.namespaces.keys() - {*self.pods, self.variant.application.host}:
+            steps = [step for step in self.variant.steps if step.needs_server and step.server_host == host]
+            ports = {port for step in steps for port in step.server_ports}
+            if host == "second-pod" and self.variant.balancer != "none":
+                self._start_balancers(ports or {80})
+            elif steps:
+                self._start_echo_server(host, ports, steps)
+
+    def _start_balancers(self, ports: set[int]) -> None:
+        target = address("pod", self.family)
+        for port in ports:
+            balancer = start_balancer(self.topology["second-pod"], target, self.variant.balancer, port)
+            self._add_server("balancer" if port == 80 else f"balancer on {port}", balancer)
+
+    def _start_echo_server(self, host: str, ports: set[int], steps: list[Step]) -> None:
+        name = f"application in {host}"
+        if host == "client":
+            name = "application outside"
+            ports = ports.union(self.variant.remote_ports)
+        # A UDP socket on the wildcard address would answer from the host's main address.
+        udp_hosts = _target_addresses([step for step in steps if step.transport == "udp"])
+        self._add_server(name, start_application(self.topology[host], ports=sorted(ports), udp_hosts=sorted(udp_hosts)))
+
+    def _add_server(self, name: str, child: Child) -> None:
+        self.applications[name] = self._stack.enter_context(child)
 
     def _in_proxy_cgroup(self) -> contextlib.AbstractContextManager[None]:
         spec = self.variant.spec
@@ -292,7 +322,7 @@ class Testbed:
         elif sidecar.kind in ("envoy", "embedded"):
             config = EnvoyOptions(
                 self.settings(),
-                sidecar.declared,
+                declared_ports(self.settings(), self.variant.application.ports, sidecar.declared),
                 address_header=sidecar.address_header,
                 admin=servers.ADMIN_SOCKET,
                 access_log=servers.ACCESS_LOG,
@@ -309,18 +339,25 @@ class Testbed:
     def _start_resolvers(self) -> None:
         """Start two DNS servers: a stand-in for the sidecar's DNS proxy, and an upstream resolver outside the pod."""
         sidecar_uid = self.settings().uid
-        upstream_addresses = list(usable(ADDRESSES["resolver"]).values())
+        spec = self.variant.interception
+        proxy_port = spec.dns.port if spec else DNS_PROXY_PORT
+        queries = [step for step in self.variant.steps if step.do == "dns" and step.server_host == "client"]
+        upstream_addresses = sorted({*usable(ADDRESSES["resolver"]).values(), *_target_addresses(queries)})
         for name, namespace, port, listen_addresses, run_as_uid in (
-            ("dns-proxy", "pod", 15053, list(usable(ADDRESSES["loopback"]).values()), sidecar_uid),
+            ("dns-proxy", "pod", proxy_port, list(usable(ADDRESSES["loopback"]).values()), sidecar_uid),
             ("upstream", "client", 53, upstream_addresses, None),
         ):
             config = json.dumps({"name": name, "port": port, "hosts": listen_addresses, "uid": run_as_uid})
             command = module_command("meshnet.lab.testbed.resolver", config)
-            self.applications[name] = self._stack.enter_context(start(name, command, self.topology[namespace]))
+            self._add_server(name, start(name, command, self.topology[namespace]))
 
     def _close_connections(self) -> None:
         for connection in self.open_connections.values():
             connection.close()
+
+
+def _target_addresses(steps: list[Step]) -> set[str]:
+    return {host for step in steps for host in usable(addresses_of(step.target)).values()}
 
 
 def sidecar_settings(run: Run) -> Settings:
@@ -331,6 +368,8 @@ def sidecar_settings(run: Run) -> Settings:
         settings = Settings()  # no rule has to send traffic to a proxy
     elif variant.spec is not None:
         settings = settings_from_spec(variant.spec)
+    elif variant.interception is not None:
+        settings = settings_from_spec(variant.interception, (run.family,))
     elif rules := variant.rules:
         settings = Settings(
             inbound_mode=rules.mode,

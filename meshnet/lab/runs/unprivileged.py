@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from meshnet.core.model.spec import Outbound, Sidecar, Spec
+from meshnet.core.model.spec import Marks, Outbound, Sidecar, Spec
 from meshnet.core.model.value import replace
 from meshnet.lab.runs.predict import predict_outcomes, trace_first_packet
 from meshnet.lab.runs.record import empty_record, measure
@@ -59,7 +59,17 @@ def fits_single_uid(variant: Variant) -> bool:
     if not isinstance(spec, Spec):
         return spec is None and sidecar.kind == "none"
     selects_owners = any(getattr(spec.outbound, name) != getattr(Outbound(), name) for name in OWNER_FIELDS)
-    return spec.profile != "istio" and spec.sidecar == Sidecar() and not selects_owners
+    is_proxy_user = variant.application.uid in (*spec.sidecar.uids, *spec.sidecar.gids)
+    return spec.profile != "istio" and _proxy_mark(spec) is not None and not (selects_owners or is_proxy_user)
+
+
+def _proxy_mark(spec: Spec) -> int | None:
+    """Return a mark that can identify the spec's proxy, or None if the mask has no room for one."""
+    if spec.sidecar.mark is not None:
+        return spec.sidecar.mark
+    if spec.marks == Marks():
+        return MARKED_SIDECAR.mark
+    return next(spec.marks.spare_numbers(), None)
 
 
 def with_single_uid(variant: Variant) -> Variant:
@@ -67,8 +77,9 @@ def with_single_uid(variant: Variant) -> Variant:
     variant = replace(variant, application=replace(variant.application, uid=None))
     if variant.rules:
         return replace(variant, rules=replace(variant.rules, proxy_id=None))
-    if isinstance(variant.spec, Spec) and variant.spec.sidecar == Sidecar():
-        return replace(variant, spec=replace(variant.spec, sidecar=MARKED_SIDECAR))
+    if isinstance(variant.spec, Spec):
+        sidecar = replace(MARKED_SIDECAR, mark=_proxy_mark(variant.spec))
+        return replace(variant, spec=replace(variant.spec, sidecar=sidecar))
     return variant
 
 
@@ -90,7 +101,7 @@ def _predict(run: Run) -> dict[str, Any]:
     for step in run.variant.steps:
         if step.name not in predicted:
             continue
-        expected, _, _ = step.expected(run.family).partition(", ")
+        expected, _, _ = run.expected[step.name].partition(", ")
         outcome = predicted[step.name]
         both_fail = outcome in CONNECTION_FAILURES and expected in CONNECTION_FAILURES
         listeners = _possible_listeners(run, step)

@@ -3,7 +3,7 @@
 Run as ``python -m meshnet.lab.testbed.application '{"port": 80, "uid": 1000}'``. It prints ``ready`` once it is
 listening. ``GET /peer`` returns the client's address and ``GET /port`` its port. Any other path returns ``{"peer": …,
 "peer_port": …, "local": "address:port"}``. With ``udp_hosts``, it also answers each datagram to those addresses with
-the sender's address.
+the sender's address. ``ports`` lists several ports in place of ``port``.
 """
 
 from __future__ import annotations
@@ -81,14 +81,16 @@ def main(arguments: list[str]) -> int:
     try:
         drop_privileges(config["uid"], config["gid"], (CAP_NET_BIND_SERVICE,))
         die_with_parent()
+        ports = config.get("ports", [config["port"]])
         bind_addresses = zip(config["families"], config["hosts"] or WILDCARD_HOSTS, strict=False)
-        servers = [Server(create_listener(family, config["port"], host)) for family, host in bind_addresses]
-        udp_sockets = [bind_udp(host, config["port"]) for host in config["udp_hosts"]]
+        servers = [Server(create_listener(family, port, host)) for family, host in bind_addresses for port in ports]
+        udp_sockets = [bind_udp(host, port) for host in config["udp_hosts"] for port in ports]
         limit_capabilities(())
     except OSError as error:
         print(f"cannot start the application: {describe_error(error)}", file=sys.stderr)
         return EXIT_FAILED
-    threads = [threading.Thread(target=server.serve_forever, daemon=True) for server in servers]
+    # Without a poll interval, an idle server never wakes up.
+    threads = [threading.Thread(target=server.serve_forever, args=(None,), daemon=True) for server in servers]
     threads += [threading.Thread(target=answer_datagrams, args=(sock,), daemon=True) for sock in udp_sockets]
     for thread in threads:
         thread.start()

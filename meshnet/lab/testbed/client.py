@@ -36,7 +36,7 @@ INET: dict[Family, socket.AddressFamily] = {4: socket.AF_INET, 6: socket.AF_INET
 class Endpoints:
     """A connection's source (namespace, user, port) and destination (host, port).
 
-    A ``source_port`` of 0 lets the kernel choose. A ``uid`` of None means the current user.
+    A ``source_port`` of 0 or an empty ``source`` lets the kernel choose. A ``uid`` of None means the current user.
     """
 
     namespace: Namespace
@@ -45,6 +45,7 @@ class Endpoints:
     port: int
     uid: int | None = None
     source_port: int = 0
+    source: str = ""
 
 
 class HttpConnection:
@@ -158,9 +159,9 @@ def open_socket(endpoints: Endpoints, kind: socket.SocketKind = socket.SOCK_STRE
     """Create a client socket with the namespace, uid and source port that ``endpoints`` specifies."""
     with endpoints.namespace.entered(), socket_owner(endpoints.uid):
         sock = socket.socket(INET[endpoints.family], kind)
-    if endpoints.source_port:
+    if endpoints.source or endpoints.source_port:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(("", endpoints.source_port))
+        sock.bind((endpoints.source, endpoints.source_port))
     return sock
 
 

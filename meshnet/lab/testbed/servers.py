@@ -29,7 +29,7 @@ from meshnet.lab.testbed.access import can_switch_users
 from meshnet.lab.testbed.certificate import require_mutual_tls
 from meshnet.lab.testbed.installed import envoy_binary, nginx_binary
 from meshnet.lab.testbed.network import kernel_families
-from meshnet.lab.testbed.process import Child, Enterable, start, start_sidecar, stderr_excerpt
+from meshnet.lab.testbed.process import STATS_PREFIX, Child, Enterable, start, start_sidecar, stderr_excerpt
 from meshnet.proxy.envoy.bootstrap import EnvoyOptions, build_bootstrap
 from meshnet.proxy.runtime.privilege import CAP_NET_ADMIN, CAP_NET_BIND_SERVICE
 from meshnet.proxy.settings import Settings
@@ -82,6 +82,14 @@ class Sidecar:
 
     def counts(self) -> Counts:
         return self._read_counts(self.child)
+
+    @property
+    def log(self) -> str:
+        """The end of its stderr, without the counters that ``counts`` asks the embedded proxy to print."""
+        lines = self.child.stderr.splitlines(keepends=True)
+        if self.kind == "embedded":
+            lines = [line for line in lines if not line.startswith(STATS_PREFIX)]
+        return "".join(lines)
 
     def stop(self) -> None:
         self.child.stop()

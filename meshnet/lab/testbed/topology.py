@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from ipaddress import ip_address as parse_ip
 from typing import Literal, Self
 
 from meshnet.core.kernel import links
 from meshnet.core.kernel.netns import Namespace
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Cidr, Family, format_address, parse_address
 from meshnet.core.model.errors import InvalidValue
+from meshnet.core.model.routing import MAIN_TABLE
 from meshnet.lab.testbed.network import PREFIX_LENGTH as PREFIX_LENGTH
 from meshnet.lab.testbed.network import Network
 
@@ -41,6 +43,13 @@ ADDRESSES: dict[str, dict[Family, str]] = {
     "passthrough": {4: "127.0.0.6", 6: "::6"},
 }
 """The lab's addresses by name. The outcomes in history.yaml contain some of them."""
+
+HOST_BY_ADDRESS = {
+    **dict.fromkeys(("remote", "resolver", "client-second"), "client"),
+    **dict.fromkeys(("service", "pod-second", "pod-tunnel", "guest-gateway", "loopback", "passthrough"), "pod"),
+    "backend-tunnel": "backend",
+}
+"""The host that answers at each address that isn't named after it."""
 
 POD_MAC = "02:00:00:00:09:10"
 """The pod's MAC address in a layout with a backend, for ``routing.replyMacs``."""
@@ -130,6 +139,7 @@ class Topology(Network):
         self.layout = layout
         self._prefix = prefix
         self.namespaces: dict[str, Namespace] = {}
+        self._outside: set[Cidr] = set()
 
     def __getitem__(self, host_name: str) -> Namespace:
         return self.namespaces[host_name]
@@ -156,6 +166,17 @@ class Topology(Network):
     def close(self) -> None:
         super().close()
         self.namespaces = {}
+
+    def add_outside(self, network: Cidr) -> None:
+        """Let the client play the hosts of a network, or one host. The lab's own addresses stay where they are."""
+        if network in self._outside or network.family not in self.families or not _is_outside_network(network):
+            return
+        self._outside.add(network)
+        if network.is_single:  # only an assigned IPv6 address can be a socket's source
+            links.add_address(self.client, "lo", network.address)
+        else:  # in the main table, the lab's longer prefixes win
+            links.add_local_route(self.client, str(network), table=MAIN_TABLE)
+        links.add_route(self.pod, str(network), via=address("client", network.family))
 
     def _connect_hosts(self) -> None:
         ends = {name: (host, ADDRESSES[name]) for name, host in self.namespaces.items()}
@@ -211,8 +232,57 @@ class Topology(Network):
 
 
 def address(name: str, family: Family) -> str:
-    """Return the lab address with the given name, such as ``pod`` or ``client``."""
-    return ADDRESSES[name][family]
+    """Return the lab address with the given name, such as ``pod`` or ``client``. An address is returned unchanged."""
+    return ADDRESSES[name][family] if name in ADDRESSES else name
+
+
+def addresses_of(name: str) -> dict[Family, str]:
+    """Return the addresses of a name by family, or an address under its family."""
+    if name in ADDRESSES:
+        return ADDRESSES[name]
+    family, _ = parse_address(name)
+    return {family: name}
+
+
+def parse_host(text: str) -> str:
+    """Return the name of a lab address, or an IP address in its usual spelling. Raises InvalidValue."""
+    if text in ADDRESSES:
+        return text
+    try:
+        host = format_address(*parse_address(text))
+    except InvalidValue:
+        raise InvalidValue(f"invalid value ({text})", f"use an IP address, or one of {', '.join(ADDRESSES)}") from None
+    if not _is_unicast(host):
+        raise InvalidValue(f"no host in the lab can have the address {host}", "use a routable unicast address")
+    return host
+
+
+def host_with(name: str) -> str:
+    """Return the host that has a named or literal address. The client plays every host outside the lab."""
+    name = address_name(name)
+    if name in ADDRESSES:
+        return HOST_BY_ADDRESS.get(name, name)
+    return "pod" if parse_ip(name).is_loopback else "client"
+
+
+def is_outside_address(host: str) -> bool:
+    """Return whether a name or address is one that the lab has to add for a host outside."""
+    return address_name(host) not in ADDRESSES and _is_unicast(host) and not parse_ip(host).is_loopback
+
+
+def _is_unicast(host: str) -> bool:
+    ip = parse_ip(host)
+    if ip.version == 6:
+        return ip.is_loopback or not (ip.is_multicast or ip.is_link_local or int(ip) < 1 << 48)
+    return not (ip.is_multicast or host.startswith("0.") or host == "255.255.255.255")
+
+
+def _is_outside_network(network: Cidr) -> bool:
+    """Return whether a route to this network leaves the lab's hosts reachable."""
+    own_addresses = (parse_address(addresses[network.family]) for addresses in ADDRESSES.values())
+    has_lab_host = any(network.contains(family, number) for family, number in own_addresses)
+    hides_lab_host = has_lab_host and network.prefix >= PREFIX_LENGTH[network.family]
+    return is_outside_address(network.address) and not hides_lab_host
 
 
 def address_name(ip_address: str) -> str:

@@ -1,12 +1,20 @@
 """A user's own scenarios on the real kernel: the manual's examples, and raw rules in each form."""
 
 import json
+import shlex
 import sys
 
 import pytest
 
+import meshnet
+from meshnet.lab.interactive import trial
 from meshnet.lab.loading.loader import parse_scenario
+from meshnet.lab.report.files import write_report
 from meshnet.lab.runs.record import measure
+from meshnet.lab.runs.runner import ScenarioResult
+from meshnet.lab.runs.testbed import Testbed as Bed
+from meshnet.lab.scenario import Run
+from tests.netns.rigging.specs import spec
 from tests.running import run_command
 from tests.unit.docs.pages import ROOT, code_blocks
 
@@ -64,3 +72,76 @@ def test_the_manuals_examples_send_real_traffic_without_privileges(text, tmp_pat
     result = run_command(command, timeout=180)
     assert result.returncode == 0, result.stdout + result.stderr
     assert json.loads(result.stdout)["mode"] == "measured"
+
+
+OWN_ADDRESSES = """
+about: |
+  A text
+  on two lines
+backends: [nftables]
+sidecar: {kind: embedded}
+spec:
+  inbound: {ports: [8080], excludeSources: [node, 198.51.100.0/24]}
+  outbound: {excludeCidrs: ["fd77::/64"], udpPort: 15001}
+  dns: {capture: resolvers, port: 5300}
+steps:
+  - {name: default port, expect: client, through: inbound}
+  - {name: closed port, port: 81, expect: refused, through: direct}
+  - {name: named Service, target: service, port: 8080, expect: client, through: inbound}
+  - {name: own Service, target: 10.43.0.8, port: 8080, expect: client, through: inbound}
+  - {name: hairpin, origin: pod, target: service, port: 8080, expect: node, through: outbound}
+  - {name: excluded client, origin: 198.51.100.4, port: 8080, expect: 198.51.100.4, through: direct}
+  - {name: IPv6 server, origin: pod, target: "fd77::5", port: 5432, expect: pod, through: direct}
+  - {name: neighbour, origin: pod, target: 10.244.9.77, port: 443, expect: pod, through: outbound}
+  - {name: other pod, origin: pod, target: second-pod, port: 7000, expect: pod, through: outbound}
+  - {name: UDP, origin: pod, target: 10.43.0.9, port: 8125, transport: udp, expect: pod, through: outbound}
+  - {name: DNS, do: dns, origin: pod, target: resolver, expect: dns-proxy}
+"""
+
+
+def test_servers_listen_where_the_steps_need_them(tmp_path):
+    scenario = parse_scenario(OWN_ADDRESSES, "mine")
+    records = tuple(map(measure, scenario.runs))
+    assert [len(record["expected"]) for record in records] == [10, 7]
+    for record in records:
+        assert record["measured"] == record["expected"], record["error"]
+    write_report([ScenarioResult(scenario, records)], tmp_path)
+    assert "A text on two lines" in (tmp_path / "index.html").read_text()
+
+
+@pytest.mark.parametrize(("deleted", "outcome"), [("nothing", "fd00:244:9::20"), ("rule add", "reset")])
+def test_compiled_rules_can_be_edited(deleted, outcome):
+    many_networks = [f"fd77:{2 * number}::/32" for number in range(300)]  # these need an ipset
+    own = spec(
+        f"families: [ipv6]\ninbound: {{mode: redirect, port: 4143}}\noutbound: {{excludeCidrs: {many_networks}}}"
+    )
+    lines = [line for line in str(meshnet.compile(own)).splitlines() if not line.startswith(deleted)]
+    fields = {"rules": "\n".join(lines), "sidecar": {"kind": "embedded"}, "steps": [{"name": "a", "expect": outcome}]}
+    record = measure(parse_scenario(json.dumps(fields), "mine").runs[0])
+    assert record["measured"] == record["predicted"] == {"a": outcome}, record["error"]
+
+
+@pytest.mark.needs("curl", "envoy")
+@pytest.mark.parametrize("proxy", ["envoy", pytest.param("embedded", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "inbound: {excludePorts: [80], excludeSources: [node, 10.0.0.0/8]}\nsidecar: {uids: [0], gids: [1000]}",
+        "inbound: {ports: [8000-8002], connectTo: loopback}\noutbound: {cidrs: [10.0.0.0/8], excludePorts: [80]}",
+        "families: [ipv6]\ninbound: {port: 80}\noutbound: {excludeCidrs: ['fd00::/8'], loopbackPorts: [6379]}",
+        "inbound: {ports: [443], excludePorts: [9090], clientAddress: proxy-protocol, trustedPeers: [10.7.0.0/24]}",
+    ],
+    ids=["excluded client", "localhost", "IPv6", "balancer"],
+)
+def test_each_request_that_lab_up_suggests_takes_the_path_that_it_names(text, proxy):
+    scenario = trial.scenario_for_spec(spec(text), proxy, "echo")
+    (variant,) = scenario.variants
+    commands = trial.labelled_commands(variant, "", None)
+    assert next(iter(commands.values())).startswith("inbound, through the proxy")
+    with Bed(Run(scenario, variant, variant.families[0], "nftables"), capture=False) as testbed:
+        for command, label in commands.items():
+            host, _, *argv = shlex.split(command)[4:]
+            before = testbed.counts()
+            result = run_command([*argv, "--noproxy", "*", "--fail"], namespace=testbed.namespace(host))
+            assert result.returncode == 0, command
+            assert (testbed.counts() != before) == ("through the proxy" in label), command

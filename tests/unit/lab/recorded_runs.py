@@ -53,6 +53,9 @@ SCENARIOS = {scenario.name: scenario for scenario in bundled_scenarios()}
 
 def expected_result(name):
     """Return the result of a bundled scenario in which every run ran as expected."""
-    scenario = SCENARIOS[name]
+    return result_as_expected(SCENARIOS[name])
+
+
+def result_as_expected(scenario):
     records = (record(run.name) | {"expected": run.expected, "measured": run.expected} for run in scenario.runs)
     return ScenarioResult(scenario, tuple(records))

@@ -115,7 +115,7 @@ def test_failed_run_is_shown_with_evidence(run_cli: Any, lab: FakeLab) -> None:
     lab.results = {"two": scenario_result("two", record("ipv4"), wrong)}
     code, out, err = run_cli("lab", "run", "one", "two")
     assert code == 1
-    assert err == "two, ipv6: not as expected\n"
+    assert err == ""
     assert "two, ipv6:\n  a line\n  another\n  sockets:" in out
     assert "two, ipv4:" not in out
     assert out.splitlines()[-1] == "1 of 2 scenarios as expected"

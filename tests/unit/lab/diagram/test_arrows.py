@@ -181,5 +181,30 @@ def test_only_the_first_connection_of_an_outbound_loop_is_the_applications():
         arrows, _ = build_arrows(frames, TRAITS)
         return [arrow.source for arrow in arrows]
 
-    assert senders(2) == ["application"] * 2
     assert senders(25) == ["application", *["sidecar"] * 24]
+
+
+def test_a_request_that_bypasses_the_proxy_comes_from_the_application():
+    frames = [
+        packet(1, "lo", (POD, 4000), ("127.0.0.1", 4140), SYN),
+        packet(2, "eth0", (POD, 4001), (CLIENT, 80), SYN, out=True),
+        packet(4, "eth0", (POD, 4002), (CLIENT, 5432), SYN, out=True),
+    ]
+    arrows, _ = build_arrows(frames, SidecarTraits((), ports=(4140,)), [(0, "api"), (3_000_000, "database")])
+    assert [arrow.source for arrow in arrows if arrow.kind == "SYN"] == ["application", "sidecar", "application"]
+
+
+def test_a_forwarded_packet_is_drawn_once_and_from_outside():
+    ends = (("172.30.9.2", 4000), (CLIENT, 80))
+    frames = [packet(1, "k6t-eth0", *ends, SYN), packet(1, "eth0", *ends, SYN, out=True)]
+    assert summarise(build_arrows(frames, TRAITS)[0]) == [("SYN", "client", "client", "k6t-eth0")]
+
+
+def test_a_refusal_comes_from_the_application_although_nat_changed_the_port():
+    frames = [
+        *CLIENT_HANDSHAKE,
+        packet(3, "lo", (CLIENT, 9936), (POD, 80), SYN),
+        packet(4, "lo", (POD, 80), (CLIENT, 56728), RST | ACK, ack=4),
+    ]
+    *_, syn, reset = build_arrows(frames, TRAITS)[0]
+    assert (reset.source, reset.target, syn.problem) == ("application", "sidecar", "")

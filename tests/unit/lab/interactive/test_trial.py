@@ -30,7 +30,7 @@ def test_hosts_and_commands_for_the_examples(name, proxy, hosts, command):
     assert len(interception_path(name).read_text().splitlines()) <= 10 or name == "minimal"
     scenario = trial.scenario_for_spec(example(name), proxy, "echo")
     assert scenario.layout.namespaces == hosts
-    assert command in trial.commands_to_try(scenario.variants[0], "x-", None)[-1]
+    assert command in "\n".join(trial.commands_to_try(scenario.variants[0], "x-", None))
 
 
 @pytest.mark.parametrize("user", ["root", 0])
@@ -72,10 +72,10 @@ def test_host_gets_the_clients_that_its_rules_name():
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ("{rules: [{action: direct}]}", "kind Interception has no field rules"),
-        ("{kind: Host, inbound: {mode: none}}", "kind Host has no field inbound"),
+        ("{rules: [{action: direct}]}", "rules: .* belongs to kind: Host"),
+        ("{kind: Host, inbound: {mode: none}}", "inbound: .* belongs to kind: Interception"),
         ("{kind: Host, rules: [{action: reject}]}", "from"),
-        ("{kind: Host, rules: [{to: {files: [a.txt]}, action: direct}]}", "cannot refer to the file a.txt"),
+        ("{kind: Host, rules: [{to: {files: [a.txt]}, action: direct}]}", "cannot read a.txt"),
     ],
 )
 def test_invalid_host_in_a_scenario(spec, message):

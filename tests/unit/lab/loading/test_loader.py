@@ -61,7 +61,7 @@ def test_variant_inherits_and_overrides() -> None:
         ("topology: {guest: true, guestInterface: eth0}\n", "guestInterface cannot be 'eth0'"),
         ("variants: [{name: a, steps: [{name: b, do: restart-service}]}]\n", "names no service to restart"),
         ("variants: [{name: a, steps: [{name: b, cgroup: ../x}]}]\n", "cgroup"),
-        ("spec: {inbound: {mode: sideways}}\n", "spec.inbound.mode: invalid value (sideways)"),
+        ("spec: {inbound: {mode: sideways}}\n", "x:2: inbound.mode: invalid value (sideways)"),
         ("topology: {thirdPod: true}\n", "thirdPod does not work with"),
         ("sysctls: [a=high]\n", "invalid sysctl"),
         ("variants: [{name: a, outcomes: [{name: missing, expect: reset}]}]\n", "refers to an unknown step: missing"),

@@ -1,10 +1,14 @@
 from __future__ import annotations
 
+import re
 from html.parser import HTMLParser
 
+import pytest
+
 from meshnet.core.model.value import replace
+from meshnet.lab.loading.catalog import all_scenarios
 from meshnet.lab.report.page import render_page
-from tests.unit.lab.recorded_runs import SCENARIOS, expected_result
+from tests.unit.lab.recorded_runs import SCENARIOS, expected_result, result_as_expected
 
 
 class Tags(HTMLParser):
@@ -51,12 +55,38 @@ def test_an_empty_run_has_a_page():
     assert any(text.startswith("0 of 0") for text in parse().texts)
 
 
-def test_the_overview_shows_lost_addresses_in_red_under_their_mode():
-    overview = render_page([expected_result("nginx")]).partition("</table>")[0].replace("\xa0", " ")
-    redirect, tproxy = overview.split("<td>")[-2:]
-    assert "not tested" in redirect
-    assert all(f'"bad">✗ {address}<' in tproxy for address in ("127.0.0.6", "::6"))
-    assert '"good">✓ 10.244.9.20<' in tproxy
+def overview_rows(page):
+    """Return the cells of each scenario's row, without the first."""
+    rows = re.findall(r'(?s)<tr><td><a href="#(.*?)">(.*?)</tr>', page.replace("\xa0", " "))
+    assert len(rows) == len(dict(rows))
+    return {name: cells.split("<td>")[1:] for name, cells in rows}
+
+
+@pytest.mark.slow
+def test_each_bug_has_one_row_with_a_red_symptom_and_a_green_fix():
+    scenarios = all_scenarios()
+    page = render_page([result_as_expected(scenario) for scenario in scenarios])
+    rows = overview_rows(page)
+    for scenario in scenarios:
+        ratings = [re.findall(r'<span class="(\w+)"', cell) for cell in rows[scenario.name]]
+        if scenario.problem_variant:
+            assert ratings == [["bad"], ["good"]], scenario.name
+        else:
+            assert ratings in ([["good"]], [["neutral"]]), scenario.name
+    assert "uid 0, route_localnet" not in page.partition("<section id=")[0]
+    assert not any('<span class="bad"' in panel for panel in re.findall(r"(?s)<h3>Fix</h3>.*?</ul>", page))
+
+
+def test_the_overview_shows_a_fix_from_another_scenario():
+    page = render_page([expected_result("source-hidden")], [expected_result("source-kept")])
+    symptom, fix = overview_rows(page)["source-hidden"]
+    assert "✗ 127.0.0.6" in symptom and "✓ 10.244.9.20" in fix
+
+
+def test_a_fix_that_fails_in_one_run_is_red():
+    result = with_last_record(expected_result("nginx"), ok=False, measured={"client": "reset, inbound"})
+    _, fix = overview_rows(render_page([result]))["nginx"]
+    assert "✗ reset" in fix
 
 
 def test_the_overview_shows_the_step_that_the_fix_changes():
@@ -110,5 +140,5 @@ def test_measured_text_is_escaped():
     markup = "</table><script>alert(1)</script>"
     changes = {"name": markup, "measured": {"client": markup}, "error": markup, "logs": {markup: markup}}
     result = with_last_record(expected_result("nginx"), ok=False, **changes)
-    assert markup in parse(result).texts
+    assert any(markup in text for text in parse(result).texts)
     assert "<script>" not in render_page([result])

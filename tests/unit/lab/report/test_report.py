@@ -1,11 +1,13 @@
 from __future__ import annotations
 
 import json
+import re
 
 from meshnet.lab.report.files import (
     differences,
     format_details,
     format_evidence,
+    format_stories,
     format_summary,
     report_data,
     write_report,
@@ -93,10 +95,20 @@ def test_write_report(tmp_path):
 
 def test_the_summary_shows_one_run_of_those_that_fail_alike():
     text = format_summary([scenario_result("one", GOOD, BAD, record("legacy ipv6", "127.0.0.6"), LOST)])
-    assert [line for line in text.splitlines() if line.startswith("one, ")] == ["one, nft ipv6:", "one, legacy ipv4:"]
+    assert re.findall(r"(?m)^one, .*:$", text) == ["one, nft ipv6:", "one, legacy ipv4:"]
     assert "1 more" in text
 
 
 def test_a_server_outside_the_pod_is_not_called_the_client():
     lines = format_evidence(record("x", arrows=[ARROW | {"kind": "SYN", "from": "sidecar", "to": "client"}], omitted=0))
     assert "sidecar > outside" in lines[1]
+
+
+def test_a_failure_comes_first_and_in_words():
+    results = [scenario_result("one", GOOD, record("b", "127.0.0.6, inbound"))]
+    for text in (format_summary(results), format_stories(results)):
+        assert text.splitlines()[:3] == [
+            "one, b: step 'a request' (client to pod, port 80) is not as expected",
+            "  expected: the server sees 10.0.0.1",
+            "  happened: the server sees 127.0.0.6 (passthrough), via the inbound proxy",
+        ]

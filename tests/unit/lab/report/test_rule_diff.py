@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from meshnet.lab.loading.catalog import all_scenarios
-from meshnet.lab.report.rule_diff import OTHER_ORDER, SAME_RULES, rule_diff
+from meshnet.lab.report.rule_diff import OTHER_ORDER, SAME_RULES, rule_diff, spec_changes
 from meshnet.lab.scenario import ForeignRules
 
 
@@ -28,8 +28,9 @@ def test_every_bug_has_a_cause_and_a_comparison():
 
 
 def test_fix_for_the_hidden_source_adds_connmark():
+    assert spec_changes(scenarios()["source-hidden"]) == ["inbound.originalSource: true"]
     lines = changes("source-hidden")
-    assert [line[0] for line in lines if "CONNMARK" in line] == ["+", "+"]
+    assert [line[0] for line in lines[:12] if "CONNMARK" in line] == ["+", "+"]
     assert not any("TPROXY" in line for line in lines)
 
 
