@@ -58,6 +58,7 @@ nav:
       - Reproduce bugs in the lab: guides/lab.md
   - Kubernetes:
       - Add the proxy to a workload: guides/inject.md
+      - Write a pod's spec: guides/pod-spec.md
       - Replace istio-iptables: guides/meshnet-init.md
       - Install the CNI plugin: guides/cni.md
       - Check a cluster: guides/kubectl.md

@@ -19,9 +19,12 @@ A spec is a YAML or JSON document that describes which traffic is sent through a
 ```yaml
 apiVersion: meshnet/v1
 kind: Interception
-inbound: {excludePorts: [9090]}
+inbound: {excludePorts: [9090, 15020, 15021, 15090]}
 outbound: {excludePorts: [5432]}
 ```
+
+A list replaces its default, so this example repeats the three status ports that are excluded by default.
+[Write a pod's spec](../guides/pod-spec.md) is a guide to the usual fields.
 
 Only `apiVersion` and `kind` are required. Every other field has a default, and a section can be omitted, empty or
 null. In a list field, `[]` means none, and some fields accept `"*"` for all. To validate specs in an editor or in CI,
@@ -34,7 +37,7 @@ The defaults describe a sidecar, which intercepts both directions. There is one 
 Values are [parsed strictly](#value-types), so a service name as a port, or an IPv4 address with leading zeros, is an
 error. meshnet then exits with code 2, and reports up to 100 problems as `file:line: field: problem: how to fix it`.
 
-User and group names are looked up on the machine that reads the file. `inject`, the CNI plugin and `MESHNET_SPEC`
+User and group names are looked up on the machine that reads the file. `inject`, `init-container` and the CNI plugin
 need ids.
 """
 
@@ -48,7 +51,7 @@ The istio profile rejects these settings, because istio-iptables has no equivale
 
 - `sidecar.mark`
 - `inbound.excludeSources` and `inbound.ownPod: false`
-- `inbound.originalSource: true`, in `redirect` mode or with `inbound.connectTo: loopback`
+- `inbound.originalSource: true`, in `redirect` mode (where its default is false) or with `inbound.connectTo: loopback`
 - `outbound.udpPort`, `outbound.excludeUsers`, `outbound.loopbackPorts` and `outbound.otherwise: reject`
 - `outbound.mode: tproxy`, `outbound.users`, `outbound.cgroups` and `outbound.originalSource`
 - `inbound.udpPort`, `interfaces.networks`, `routing.returnPath` and `routing.replyVia`

@@ -461,6 +461,27 @@ def test_lab(reader):
         assert reader.output("ip netns") == ""
 
 
+def test_pod_spec(reader):
+    with following("pod-spec", reader) as page:
+        spec = page.text("name: web sidecar")
+        scenario = page.text("Write down what should happen")
+        reader.save("pod.yaml", spec.replace("outbound:\n  excludePorts: [5432]\n", ""))
+        reader.save("web-test.yaml", f"{scenario}backends: [nftables]\nfamilies: [ipv4]\n")
+        assert page.text("is not as expected") in reader.output("meshnet lab run web-test.yaml  # exits with 1")
+
+        reader.save("pod.yaml", spec)
+        reader.save("web-test.yaml", scenario)
+        for words in ("Run it", "$ meshnet init-container", "> web-init.yaml", "> plugin.yaml"):
+            page.run(words)
+        # `lab up` replaces a lab with the same prefix, such as that of test_lab.
+        start, verify, stop = typed_commands(page.take("$ sudo meshnet lab up").replace("mnlab-", "mnspec-"))
+        try:
+            page.type(f"{start[0]} --prefix mnspec-", start[1])
+            page.type(*verify)
+        finally:
+            page.type(f"{stop[0]} --prefix mnspec-", stop[1])
+
+
 @pytest.mark.needs("envoy")
 def test_envoy(reader):
     with following("envoy", reader) as page:
