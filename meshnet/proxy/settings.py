@@ -79,7 +79,7 @@ class Settings:
     max_per_client: int = MAX_CONNECTIONS
     connect_seconds: float = 5.0
     idle_seconds: float = 86400.0
-    half_closed_seconds: float = 600.0
+    half_closed_seconds: float = 3600.0
     segment_sizes: tuple[int, ...] = ()
     log: str | None = None
     drain_seconds: float = 0.0

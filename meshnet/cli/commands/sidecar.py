@@ -78,7 +78,7 @@ FROM_RULES = (
     "--half-closed-timeout",
     "half_closed_seconds",
     type=Seconds(minimum=1),
-    default=600,
+    default=3600,
     show_default=True,
     metavar="SECONDS",
     help="Idle timeout for connections on which one side has finished sending.",

@@ -34,12 +34,15 @@ from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.ports import parse_port
 from meshnet.proxy.envoy.clusters import (
+    IPPROTO_TCP,
     bind_to_lo,
     build_cluster,
+    listener_keepalive,
     sidecar_mark,
     socket_address,
     socket_option,
     tcp_binding,
+    upstream_keepalive,
 )
 from meshnet.proxy.envoy.filters import TYPE_URL_PREFIX as TYPE_URL_PREFIX
 from meshnet.proxy.envoy.filters import (
@@ -64,7 +67,6 @@ LOCALHOST = tuple(map(parse_cidr, ("127.0.0.0/8", "0.0.0.0/32", "::/127", "::fff
 """The destinations with which a connection can reach a service on loopback."""
 
 # From linux/tcp.h. Envoy takes socket options by number.
-IPPROTO_TCP = 6
 TCP_MAXSEG = 2
 
 
@@ -195,6 +197,7 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
     if outbound := settings.outbound_listeners("tcp"):
         listeners += [_outbound_listener(settings, listener) for listener in outbound]
         clusters.append(build_cluster("PassthroughCluster", settings) | tcp_binding(sidecar_mark(settings)))
+    clusters = [cluster | upstream_keepalive() for cluster in clusters]
     for route in udp_routes(settings, options.udp_addresses):
         listeners.append(udp_listener(route, settings))
         clusters.append(build_cluster(route.name, settings, route.target, options.max_connections))
@@ -293,11 +296,12 @@ def _base_listener(
     listener: Config = {"name": name, "stat_prefix": direction, "address": first}
     if additional:
         listener["additional_addresses"] = [{"address": address} for address in additional]
+    options = listener_keepalive()
     if settings.segment_sizes:  # give each listener a different MSS, to tell them apart in a packet capture
         inbound_mss, outbound_mss = settings.segment_sizes
         mss = inbound_mss if direction == "inbound" else outbound_mss
-        listener["socket_options"] = [socket_option("MSS that identifies this listener", IPPROTO_TCP, TCP_MAXSEG, mss)]
-    return listener
+        options.insert(0, socket_option("MSS that identifies this listener", IPPROTO_TCP, TCP_MAXSEG, mss))
+    return listener | {"socket_options": options}
 
 
 def _inbound_routes(options: EnvoyOptions) -> Iterator[_Route]:
@@ -317,6 +321,8 @@ def _needs_lo(options: EnvoyOptions, route: _Route) -> bool:
     """Return whether a route's source ports would run out in TIME_WAIT, and binding to lo can prevent it."""
     settings = options.settings
     if not options.bind_to_lo or route.is_http or route.is_to_loopback(settings):  # HTTP connections are pooled
+        return False
+    if settings.guests:  # the pod's DNAT may send the connection to a VM
         return False
     if settings.original_source:
         return True

@@ -11,14 +11,25 @@ from meshnet.proxy.settings import Settings
 
 Config = dict[str, Any]
 
-# From asm-generic/socket.h and linux/in.h. Envoy takes socket options by number.
+# From asm-generic/socket.h, linux/in.h and linux/tcp.h. Envoy takes socket options by number.
 SOL_SOCKET = 1
 SO_REUSEADDR = 2
 SO_RCVBUF = 8
+SO_KEEPALIVE = 9
 SO_BINDTODEVICE = 25
 SO_MARK = 36
 IPPROTO_IP = 0
 IP_BIND_ADDRESS_NO_PORT = 24
+IPPROTO_TCP = 6
+TCP_KEEPIDLE = 4
+TCP_KEEPINTVL = 5
+TCP_KEEPCNT = 6
+
+KEEPALIVE_IDLE_SECONDS = 45
+"""Less than the minute after which a host's conntrack forgets a half-closed connection."""
+
+KEEPALIVE_INTERVAL_SECONDS = 10
+KEEPALIVE_PROBES = 4
 
 UNLIMITED = 2**32 - 1
 """A circuit breaker can't be turned off, and each defaults to 1,024."""
@@ -55,6 +66,26 @@ def tcp_binding(options: Sequence[Config] = (), source: str | None = None) -> Co
     ]
     source_address = {"source_address": {"address": source, "port_value": 0}} if source else {}
     return {"upstream_bind_config": {**source_address, "socket_options": [*options, *shared_ports]}}
+
+
+def upstream_keepalive() -> Config:
+    """Return the fields with which a cluster finds a server that has vanished."""
+    keepalive = {
+        "keepalive_time": KEEPALIVE_IDLE_SECONDS,
+        "keepalive_interval": KEEPALIVE_INTERVAL_SECONDS,
+        "keepalive_probes": KEEPALIVE_PROBES,
+    }
+    return {"upstream_connection_options": {"tcp_keepalive": keepalive}}
+
+
+def listener_keepalive() -> list[Config]:
+    """Return the socket options with which a listener finds a client that has vanished. Its sockets inherit them."""
+    return [
+        socket_option("send keepalives", SOL_SOCKET, SO_KEEPALIVE, 1),
+        socket_option("idle seconds before the first one", IPPROTO_TCP, TCP_KEEPIDLE, KEEPALIVE_IDLE_SECONDS),
+        socket_option("seconds between them", IPPROTO_TCP, TCP_KEEPINTVL, KEEPALIVE_INTERVAL_SECONDS),
+        socket_option("unanswered ones before closing", IPPROTO_TCP, TCP_KEEPCNT, KEEPALIVE_PROBES),
+    ]
 
 
 def sidecar_mark(settings: Settings) -> list[Config]:

@@ -32,7 +32,8 @@ def tcp_proxy_filter(stat_prefix: str, cluster: str) -> Config:
     config = {"@type": TYPE_URL_PREFIX + "extensions.filters.network.tcp_proxy.v3.TcpProxy"}
     return {
         "name": "envoy.filters.network.tcp_proxy",
-        "typed_config": {**config, "stat_prefix": stat_prefix, "cluster": cluster},
+        # By default, Envoy closes a connection after an idle hour. Keepalives find the dead ones instead.
+        "typed_config": {**config, "stat_prefix": stat_prefix, "cluster": cluster, "idle_timeout": "0s"},
     }
 
 

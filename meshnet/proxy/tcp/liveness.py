@@ -5,6 +5,9 @@ shorter, but it also drops a live peer that has stopped reading.
 
 A peer that vanishes is dropped within 90 seconds. If it had stopped reading, kernels before Linux 6.15 need up to six
 minutes.
+
+A host's conntrack forgets a half-closed connection after a quiet minute, along with its NAT. Such connections therefore
+get more frequent keep-alives. Most close before the next check, and so cost no system call.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ TCP_INFO = struct.Struct("=2xBB48xII")
 MIN_UNANSWERED = 3
 CHECKS_PER_TIMEOUT = 16
 BATCH_SIZE = 256
+
+HALF_CLOSED_KEEPALIVE_SECONDS = 20
 
 TCP_RTO_MAX_MS = 44
 PROBE_INTERVAL_MS = 15_000
@@ -54,6 +59,17 @@ async def drop_vanished_peers(
                 waiting.add(connection)
                 if _is_silent(sock, silence_seconds):
                     drop(connection, f"{name}: connection timed out")
+            # While one side doesn't read, the other side's EOF may be waiting behind its data.
+            if connection.half_closed or connection in waiting:
+                _stay_in_conntrack(connection)
+
+
+def _stay_in_conntrack(connection: Connection) -> None:
+    for sock in filter(None, (connection.client_socket, connection.upstream)):
+        with contextlib.suppress(OSError):  # it is closed, or is the local end of a TLS tunnel
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, HALF_CLOSED_KEEPALIVE_SECONDS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, HALF_CLOSED_KEEPALIVE_SECONDS)
 
 
 def _is_silent(sock: socket.socket, seconds: float) -> bool:
