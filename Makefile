@@ -138,7 +138,7 @@ bench: setup-bench cni-binary
 	$(PYTHON) -I scripts/bench.py $(BENCH)
 
 bench-datapath: setup-bench
-	$(PYTHON) -I scripts/bench.py datapath $(BENCH)
+	$(PYTHON) -I scripts/bench.py datapath sidecar_rules $(BENCH)
 
 bench-lists: setup-bench
 	$(PYTHON) -I scripts/bench.py lists $(BENCH)
