@@ -213,6 +213,7 @@ MODULES = {
     ("proxy.dns", "proxy.dns"): "forward=channels",
     ("proxy.egress", "core.model"): "packed_domains",
     ("proxy.egress", "proxy.egress"): "queries=lookups",
+    ("core.reconciler.conntrack", "core.reconciler.conntrack"): "first_seal=older",
     ("reconciler", "api"): "compiled=compile_result",
     ("reconciler", "checks"): "container_warnings=containers host_warnings=table lockout loops_and_leaks "
     "spec_warnings=any_host",

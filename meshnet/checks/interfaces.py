@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from meshnet.core.kernel import tproxy_settings
+from meshnet.core.kernel.facts import read_mark_sysctls
 from meshnet.core.kernel.netlink.interfaces import read_interfaces
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.host_spec import HostSpec
@@ -10,6 +11,7 @@ from meshnet.core.model.names import matches_interface
 from meshnet.core.model.observed.network import Link
 from meshnet.core.model.text import printable
 from meshnet.core.rules.stops import Stop
+from meshnet.core.spec.warnings import SRC_VALID_MARK, mark_sysctl_warnings
 from meshnet.host.combined_specs import CombinedSpecs
 
 
@@ -66,6 +68,18 @@ def source_validation_warnings(combined: CombinedSpecs) -> Iterator[str]:
             f"src_valid_mark makes the kernel drop the IPv4 packets that meshnet marks on "
             f"{printable(', '.join(names))}. {tproxy_settings.source_validation_remedy(namespace, names)}"
         )
+
+
+def pod_sysctl_warnings(combined: CombinedSpecs) -> Iterator[str]:
+    """Yield the warnings of meshnet-init, without repeating ``source_validation_warnings``."""
+    if not combined.facts.avoids_marks:
+        return
+    enabled = read_mark_sysctls()
+    if any(source_validation_warnings(combined)):
+        enabled = tuple(name for name in enabled if not name.endswith(SRC_VALID_MARK))
+    for spec in combined.new:
+        if not isinstance(spec, HostSpec) and spec.intercepts_anything:
+            yield from mark_sysctl_warnings(spec, enabled)
 
 
 def _tproxy_stops(link: Link, family: Family) -> set[Stop]:

@@ -97,6 +97,7 @@ CHECKS = (
     Check("the specs against each other", overruled_warnings),
     Check("br_netfilter", interfaces.br_netfilter_warnings),
     Check("src_valid_mark", interfaces.source_validation_warnings),
+    Check("the pod's sysctls", interfaces.pod_sysctl_warnings),
     Check("the interfaces", interfaces.interface_warnings, misses_clients=True),
     Check("the reply interfaces", interfaces.reply_link_warnings, misses_clients=True),
     Check("forwarding", forwarding.router_warnings, misses_clients=True),

@@ -292,6 +292,8 @@ def active(session: Session) -> Update:
     before = store.read_store(session.namespace)
     if before.specs and not any(rule_id.is_clash for rule_id in before.rule_ids):
         session.facts = replace(session.facts, has_clash_modules=False)  # they didn't load, or aren't needed
+    if before.specs:
+        session.facts = requirements.with_written_marks(session.facts, before.rule_ids)
     return Update(session, before, before.specs)
 
 

@@ -21,6 +21,7 @@ from meshnet.core.model.routing import (
 )
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.model.value import replace
+from meshnet.core.reconciler.requirements import interceptions, with_written_marks
 from meshnet.core.reconciler.session import Session
 from meshnet.host.store_format import Stored
 
@@ -46,16 +47,7 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
     if is_written_by_istio(installed):
         return Losses()
     known_ids = set(stored.rule_ids or present)
-    facts = session.facts
-    try:
-        session.facts = replace(
-            facts,
-            has_clash_modules=any(rule_id.is_clash for rule_id in known_ids),
-            serves_localhost_endpoints=not known_ids.isdisjoint(LOCALHOST_GUARDS),
-        )
-        plan = session.compile(specs)
-    finally:
-        session.facts = facts
+    plan = _compile_as_written(session, specs, known_ids)
     absent = list(_count_ids(plan) - present)
     if installed.backends not in ((), plan.backends):  # each backend has its own number of rules for a list
         absent = [rule_id for rule_id in absent if rule_id.base not in present]
@@ -64,6 +56,28 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
     else:
         lost = _without_newer_rules(absent, known_ids)
     return Losses(tuple(lost), tuple(_lost_routing(plan, installed)))
+
+
+def _compile_as_written(session: Session, specs: Sequence[AnySpec], known_ids: set[RuleId]) -> Plan:
+    """Compile the specs as the release that wrote these rules did, with what the kernel was like then."""
+
+    def mismatch(plan: Plan) -> int:
+        return len({rule_id.base for rule_id in _count_ids(plan)} ^ {rule_id.base for rule_id in known_ids})
+
+    facts = session.facts
+    try:
+        session.facts = replace(
+            with_written_marks(facts, known_ids),
+            has_clash_modules=any(rule_id.is_clash for rule_id in known_ids),
+            serves_localhost_endpoints=not known_ids.isdisjoint(LOCALHOST_GUARDS),
+        )
+        plan = session.compile(specs)
+        if not (mismatch(plan) and interceptions(specs)):
+            return plan
+        session.facts = replace(session.facts, is_before_0_8=True)
+        return min(plan, session.compile(specs), key=mismatch)
+    finally:
+        session.facts = facts
 
 
 def is_written_by_istio(installed: Plan) -> bool:

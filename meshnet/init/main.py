@@ -156,6 +156,11 @@ class _Request:
         warnings = self._spec_warnings() if self.settings.has_spec else self._option_warnings()
         for line in warnings:
             _log(f"warning: {line}")
+        if self.spec.inbound.connect_to == "loopback":  # for the usual 127.0.0.6, every pod would warn
+            from meshnet.core.spec.warnings import local_client_warnings
+
+            for line in local_client_warnings(self.spec):
+                _log(f"warning: {line}")
 
     def _spec_warnings(self) -> Iterator[str]:
         yield from known_bug_warnings(self.spec, fix="set profile to meshnet in the spec")
@@ -213,6 +218,7 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
 def _write_rules(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     with _open_session(request.settings, namespace_ref, request.build_spec) as session:
         request.print_warnings()
+        session.warn_about_sysctls(request.spec)
         receipt = session.apply(request.spec, rewrite=request.settings.flag("force-apply"))
         return _report_changes(session, receipt.changes, output_format, f"applied, profile {request.spec.profile}")
 
@@ -225,6 +231,7 @@ def _preview_rules(request: _Request, namespace_ref: NamespaceRef, output_format
         return _report_dry_run("iptables", _changes_for_empty_namespace(request), output_format)
     with _open_session(request.settings, namespace_ref, request.build_spec) as session:
         request.print_warnings()
+        session.warn_about_sysctls(request.spec)
         changes = session.preview(request.spec)
         _log_session_info(session)
         return _report_dry_run(session.backend, changes, output_format) | _session_info(session)

@@ -33,6 +33,9 @@ def apply_decision(request: Request, config: Config, logger: Logger, candidate: 
         logger.warn(f"{log_prefix}: {line}")
     with open_pod_netns(request.netns) as namespace:
         spec = _spec_for_namespace(decision, namespace)
+        spec_warnings = _spec_warnings(spec)
+        for line in spec_warnings:
+            logger.warn(f"{log_prefix}: {line}")
         document = to_document(spec)
         _record(request, config, namespace, decision.pod, document)
 
@@ -40,17 +43,19 @@ def apply_decision(request: Request, config: Config, logger: Logger, candidate: 
             if decision.spec_for(session.facts) != spec:
                 return  # an address has come or gone meanwhile
             is_named_after_pod = spec.name == candidate.name
-            setup = Setup(reusable, encode(document), is_named_after_pod, decision.reason, decision.overrides)
+            warnings = (*decision.overrides, *spec_warnings)
+            setup = Setup(reusable, encode(document), is_named_after_pod, decision.reason, warnings)
             SavedPlans(config.state_dir).keep(_settings(config, candidate), setup)
 
         def apply(session: Session) -> list[str]:
             require_mapped_uids_and_gids(spec)
             session.on_reusable_plan = partial(save_plan, session)
+            session.warn_about_sysctls(spec)
             receipt = session.apply(spec)
-            return _debug_lines(session, receipt)
+            return _log_lines(session, receipt)
 
-        debug_lines = run_in_netns(namespace, apply, config.backend)
-    _log_success(logger, log_prefix, debug_lines, decision.reason)
+        log_lines = run_in_netns(namespace, apply, config.backend)
+    _log_success(logger, log_prefix, log_lines, decision.reason)
 
 
 def repeat_earlier_setup(request: Request, config: Config, logger: Logger, candidate: Candidate) -> bool:
@@ -61,20 +66,20 @@ def repeat_earlier_setup(request: Request, config: Config, logger: Logger, candi
 
     def repeat(session: Session) -> list[str]:
         receipt = session.repeat(setup.reusable)
-        return _debug_lines(session, receipt) if receipt else []
+        return _log_lines(session, receipt) if receipt else []
 
     document = decode(setup.document)
     if setup.is_named_after_pod:
         document["name"] = candidate.name
     with open_pod_netns(request.netns) as namespace:
         _record(request, config, namespace, candidate.pod, document)
-        debug_lines = run_in_netns(namespace, repeat, config.backend)
-    if not debug_lines:
+        log_lines = run_in_netns(namespace, repeat, config.backend)
+    if not log_lines:
         return False
     log_prefix = candidate.pod or request.container
     for line in setup.overrides:
         logger.warn(f"{log_prefix}: {line}")
-    _log_success(logger, log_prefix, [*debug_lines, "reused the plan of an earlier pod"], setup.reason)
+    _log_success(logger, log_prefix, [*log_lines, "debug reused the plan of an earlier pod"], setup.reason)
     return True
 
 
@@ -123,14 +128,30 @@ def _record(request: Request, config: Config, namespace: Namespace, pod: str, do
     store.save(attachment)
 
 
-def _debug_lines(session: Session, receipt: Receipt) -> list[str]:
-    lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
-    return [*filter(None, lines), f"{len(receipt.changes.differences)} changes"]
+def _spec_warnings(spec: Spec) -> tuple[str, ...]:
+    if spec.inbound.connect_to != "loopback":  # for the usual 127.0.0.6, every pod would warn
+        return ()
+    from meshnet.core.spec.warnings import local_client_warnings
+
+    return tuple(local_client_warnings(spec))
 
 
-def _log_success(logger: Logger, prefix: str, debug_lines: list[str], reason: str) -> None:
-    for line in debug_lines:
-        logger.debug(f"{prefix}: {line}")
+def _log_lines(session: Session, receipt: Receipt) -> list[str]:
+    """Return the session's lines for the log. Each starts with its level, because a child process returns only text."""
+    lines = [f"debug backend {session.backend}: {session.reason}"]
+    if session.lock_warning:
+        lines.append(f"debug {session.lock_warning}")
+    for notice in session.notices:
+        level = "warn" if notice.is_warning else "debug"
+        lines.append(f"{level} {notice.text}")
+    return [*lines, f"debug {len(receipt.changes.differences)} changes"]
+
+
+def _log_success(logger: Logger, prefix: str, log_lines: list[str], reason: str) -> None:
+    for line in log_lines:
+        level, _, text = line.partition(" ")
+        log = logger.warn if level == "warn" else logger.debug
+        log(f"{prefix}: {text}")
     logger.info(f"{prefix}: intercepted: {reason}")
 
 

@@ -16,6 +16,7 @@ import meshnet.core.compiler.passes.refusal_log
 import meshnet.core.compiler.passes.reject
 import meshnet.core.compiler.passes.seal
 import meshnet.core.compiler.pipeline
+import meshnet.core.kernel.close_wait
 import meshnet.core.kernel.early_demux
 import meshnet.core.kernel.host_facts
 import meshnet.core.kernel.localnet
@@ -31,7 +32,7 @@ import meshnet.core.kernel.node
 import meshnet.core.kernel.process.fork
 import meshnet.core.model.spec
 import meshnet.core.reconciler.conntrack.affected
-import meshnet.core.reconciler.conntrack.first_seal
+import meshnet.core.reconciler.conntrack.older
 import meshnet.core.reconciler.conntrack.zones
 import meshnet.core.reconciler.kernel_support.early_demux
 import meshnet.core.reconciler.kernel_support.fallback
@@ -50,4 +51,5 @@ import meshnet.core.render.plan
 import meshnet.core.render.rewrite
 import meshnet.core.rules.contexts
 import meshnet.core.rules.fields
-import meshnet.core.rules.terminating  # noqa: F401
+import meshnet.core.rules.terminating
+import meshnet.core.spec.warnings  # noqa: F401

@@ -15,9 +15,11 @@ from meshnet.core.model.facts import Facts
 from meshnet.core.model.marks import FULL_MASK
 from meshnet.core.model.names import CHAIN_PREFIX, CLASH_RULE, COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL
 from meshnet.core.model.routing import PolicyRule
+from meshnet.core.model.rule_id import find_rule_ids
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.model.value import replace
+from meshnet.core.reconciler.requirements import with_written_marks
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.core.rules.ruleset import Chain, RuleSet, Table
@@ -47,18 +49,28 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     Older versions wrote no rule for Istio's validation container. Only a pod that ``is_starting`` still needs it.
     Raises UnknownStateError if that can't be decided. The caller must limit time and memory.
     """
-    if not _lacks_localhost_routing(spec):
-        return _differs(session, spec, is_starting)
-    # 0.6.0 wrote neither those policy rules nor the rules that guard localhost.
-    session.facts = replace(session.facts, serves_localhost_endpoints=False)
+    facts = session.facts
     try:
-        if not session.changes(spec).differences:
-            return False  # true of most pods after an upgrade, so it must not take a simulation
-        if _has_localhost_guard(_read_pod_rules()) and not localnet.is_enabled():
-            return True  # a newer pod has lost its policy rules
-        return _differs(session, spec, is_starting)
+        session.facts = with_written_marks(facts, find_rule_ids("\n".join(session.installed_plan().rules())))
+        return _differs_from_every_release(session, spec, is_starting)
     finally:
-        session.facts = replace(session.facts, serves_localhost_endpoints=True)
+        session.facts = facts
+
+
+def _differs_from_every_release(session: Session, spec: Spec, is_starting: bool) -> bool:
+    lacks_localhost_routing = _lacks_localhost_routing(spec)
+    if lacks_localhost_routing:  # 0.6.0 wrote neither those policy rules nor the rules that guard localhost
+        session.facts = replace(session.facts, serves_localhost_endpoints=False)
+    difference_counts = {}
+    for is_before_0_8 in (False, True):
+        session.facts = replace(session.facts, is_before_0_8=is_before_0_8)
+        difference_counts[is_before_0_8] = len(session.changes(spec).differences)
+    if 0 in difference_counts.values():
+        return False  # true of most pods after an upgrade, so it must not take a simulation
+    session.facts = replace(session.facts, is_before_0_8=difference_counts[True] < difference_counts[False])
+    if lacks_localhost_routing and _has_localhost_guard(_read_pod_rules()) and not localnet.is_enabled():
+        return True  # a newer pod has lost its policy rules
+    return _differs(session, spec, is_starting)
 
 
 def _has_localhost_guard(rules: dict[Family, RuleSet]) -> bool:

@@ -100,6 +100,11 @@ def replies_from_localhost(spec: Spec) -> bool:
     return (inbound.active or inbound.udp_active) and inbound.original_source and inbound.connect_to == "loopback"
 
 
+def may_serve_guest(spec: Spec) -> bool:
+    """Return whether the application may be a VM behind the pod's own DNAT, as in KubeVirt."""
+    return spec.inbound.active and bool(spec.interfaces.guest)
+
+
 def uses_outbound_tproxy(spec: Spec) -> bool:
     return spec.outbound.mode == "tproxy" and spec.outbound.active
 

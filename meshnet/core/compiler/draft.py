@@ -146,7 +146,10 @@ class Draft:
         chains = _prune_chains(self._chains)
         chains = self._keep_nat_enabled(chains)
         chains = _sort_chains(chains)
-        return self._build_program(chains, tuple(_entries(chains)))
+        program = self._build_program(chains, tuple(_entries(chains)))
+        if not self.intent.has_interception:
+            return program
+        return replace(program, keeps_older=self.spec.enrol == "new-connections", keeps_half_closed=True)
 
     def finish_without_pruning(self) -> Program:
         """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
@@ -181,13 +184,23 @@ class Draft:
         without_redirect = [family for family in families if not any(rule.applies_to(family) for rule in redirects)]
         if not without_redirect:
             return chains
-        from meshnet.core.rules.extensions.conntrack import in_state
-
         family = None if len(without_redirect) == len(families) else without_redirect[0]  # None means all
-        # The state match exists only to make the kernel keep conntrack on.
-        rule = SpecRule(KEEP_NAT_RULE, (in_state("NEW"),), Return(), origin="families", family=family)
         output_rules = chains.get(("nat", OUTPUT_CHAIN), [])
-        return {**chains, ("nat", OUTPUT_CHAIN): [*output_rules, rule]}
+        return {**chains, ("nat", OUTPUT_CHAIN): [*output_rules, _keep_nat_rule(family)]}
+
+
+def conntrack_only(families: tuple[Family, ...], nft_table: str) -> Program:
+    """Return a program that turns conntrack and NAT on, and does nothing else."""
+    chain = SpecChain("nat", OUTPUT_CHAIN, (_keep_nat_rule(None),))
+    entry = Entry("nat", "OUTPUT", _entry_rule("nat", "out", OUTPUT_CHAIN))
+    return Program("conntrack", families, (chain,), (entry,), nft_table=nft_table)
+
+
+def _keep_nat_rule(family: Family | None) -> SpecRule:
+    from meshnet.core.rules.extensions.conntrack import in_state
+
+    # The state match exists only to make the kernel keep conntrack on.
+    return SpecRule(KEEP_NAT_RULE, (in_state("NEW"),), Return(), origin="families", family=family)
 
 
 def _prune_chains(chains: Chains) -> Chains:

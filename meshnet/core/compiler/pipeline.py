@@ -79,11 +79,13 @@ def translate(specs: Sequence[AnySpec], facts: Facts) -> Intent:
     Raises SpecError if they can't be combined, or if ``facts`` lacks something that they refer to.
     """
     spec, families, hosts = _by_kind(specs, facts)
+    can_avoid_marks = spec is not None and spec.profile == "meshnet" and not facts.is_before_0_8
+    avoids_marks = can_avoid_marks and bool(facts.avoids_marks)
     if spec and spec.is_only_a_sidecar and not hosts:
-        return Intent(spec.name, families, spec, families)
+        return Intent(spec.name, families, spec, families, avoids_marks=avoids_marks)
     from meshnet.core.compiler.intent.combine import combine
 
-    return combine(spec, families, hosts, facts)
+    return replace(combine(spec, families, hosts, facts), avoids_marks=avoids_marks)
 
 
 def compile_policy(specs: Sequence[AnySpec], facts: Facts) -> Policy:

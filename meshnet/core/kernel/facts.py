@@ -34,6 +34,26 @@ def gather_facts(ref: NamespaceRef) -> Facts:
     )
 
 
+def read_mark_sysctls() -> tuple[str, ...]:
+    """Return the enabled sysctls that apply an arriving packet's mark to the route back to its sender."""
+    try:
+        interfaces = sorted(set(os.listdir("/proc/sys/net/ipv4/conf")) - {"lo"})
+    except OSError:
+        interfaces = []
+    paths = [f"net/ipv4/conf/{name}/src_valid_mark" for name in interfaces]
+    paths += ["net/ipv4/tcp_fwmark_accept", "net/ipv4/fwmark_reflect", "net/ipv6/fwmark_reflect"]
+    as_sysctl_name = str.maketrans("/.", "./")
+    return tuple(path.translate(as_sysctl_name) for path in paths if _is_sysctl_enabled(path))
+
+
+def _is_sysctl_enabled(path: str) -> bool:
+    try:
+        with open(f"/proc/sys/{path}", "rb", buffering=0) as file:
+            return file.read().strip() != b"0"
+    except OSError:
+        return False
+
+
 def runs_systemd() -> bool:
     """Return whether systemd listens in the current network namespace, whichever mount namespace it is in."""
     try:

@@ -13,7 +13,7 @@ from meshnet.core.model.intent import Intent
 from meshnet.core.model.names import matches_interface
 from meshnet.core.model.observed.network import BRIDGE_SYSCTLS, SRC_VALID_MARK_ORIGINS, Link
 from meshnet.core.model.text import printable
-from meshnet.core.model.value import value
+from meshnet.core.model.value import replace, value
 from meshnet.core.rules.stops import Stop
 
 Simulate = Callable[[Link, Family], set[Stop]]
@@ -69,6 +69,8 @@ def interfaces_rejecting_marks(namespace: Namespace, intent: Intent, simulate: S
     """
     with namespace.entered():
         interfaces = {interface.name: interface for interface in read_interfaces()}
+    if intent.avoids_marks:
+        intent = replace(intent, sidecar_families=())
     has_return_path = intent.return_path is not None and 4 in intent.return_path.families
     names = {address.link for address in links.addresses(namespace) if address.family == 4 and not address.on_loopback}
     return [

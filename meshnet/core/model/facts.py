@@ -48,6 +48,8 @@ class Facts:
     ``vpn_marks``: the marks with which VPNs keep their own connections out of their tunnels.
     ``has_docker_bridge``: Docker's default bridge exists, so Docker may guard its containers' addresses.
     ``rewrites_addresses``: the backend and the kernel can change an address without NAT. See ``spoof_guards.py``.
+    ``avoids_marks``: a sysctl breaks the arriving connections that have a mark. None means that it has not been read.
+    ``is_before_0_8``: write a pod's rules as 0.7.0 did, only to recognise them.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -76,6 +78,8 @@ class Facts:
     vpn_marks: tuple[Mark, ...] = ()
     has_docker_bridge: bool = False
     rewrites_addresses: bool = False
+    avoids_marks: bool | None = None
+    is_before_0_8: bool = False
 
     @property
     def node_addresses_notice(self) -> str:

@@ -21,6 +21,10 @@ class Intent:
 
     ``sidecar`` is the part of an ``Interception`` that only a pod needs, such as inbound interception. It asks for
     nothing if there is no such spec, and ``sidecar_families`` are its families.
+
+    With ``avoids_marks``, inbound TPROXY leaves the packets for the pod's own addresses unmarked, since they arrive
+    anyway. Under ``src_valid_mark``, a marked packet's sender would seem to forge a local address. Under
+    ``tcp_fwmark_accept`` or ``fwmark_reflect``, the answers would get the mark, and never leave the pod.
     """
 
     name: str
@@ -31,7 +35,14 @@ class Intent:
     return_path: ReturnPath | None = None
     backend: Backend | None = None
     reply_interfaces: tuple[str, ...] = ()
+    avoids_marks: bool = False
 
     @property
     def marks(self) -> Marks:
         return self.sidecar.marks
+
+    @property
+    def has_interception(self) -> bool:
+        """Whether an ``Interception`` proxies or rejects anything."""
+        has_captures = any(not spec.is_host for spec in self.captures)
+        return has_captures or self.sidecar.intercepts_anything or self.sidecar.outbound.otherwise == "reject"

@@ -85,10 +85,16 @@ class Traits:
 
     ``steers_udp``: a UDP flow's entry records a decision of the rules, such as a redirect or a rejection.
     ``has_seal``: the rules drop the selected packets that have no entry.
+    ``keeps_older``: the rules intercept such packets, and connections that are already open must be spared.
+    ``keeps_half_closed``: conntrack must remember a half-closed connection, because any proxy may serve the rules.
+
+    The last two follow from the spec, so only a compiled plan has them.
     """
 
     steers_udp: bool = False
     has_seal: bool = False
+    keeps_older: bool = False
+    keeps_half_closed: bool = False
 
 
 @rare_value

@@ -130,6 +130,11 @@ class RuleId(str):
         return self.direction == "in" and self.has_pass("tproxy", "redirect")
 
     @property
+    def is_unmarked_capture(self) -> bool:
+        """Whether the rule is a pod's inbound TPROXY without a mark. See ``Intent.avoids_marks``."""
+        return self.step == "capture-unmarked"
+
+    @property
     def is_for_others(self) -> bool:
         """Whether the rule exempts the users or cgroups that a spec doesn't select."""
         return self.step.partition("-")[0] == "others"

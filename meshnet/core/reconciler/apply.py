@@ -68,7 +68,16 @@ def apply(
             debug.log(f"rolling back after {type(error).__name__}")
             _roll_back(kernel, before, error)
         raise
+    _set_half_close_timeout(kernel, before.managed, plan)
     return changes
+
+
+def _set_half_close_timeout(kernel: KernelAccess, old: Plan, new: Plan) -> None:
+    """Raise or restore conntrack's timeout. A plan that was read from the kernel, as for a drain, leaves it alone."""
+    if not new.backends:
+        kernel.keep_half_closed(on=False)
+    elif new.traits is not None and (new.traits.keeps_half_closed or old.backends):
+        kernel.keep_half_closed(on=new.traits.keeps_half_closed)
 
 
 def _make_changes(kernel: KernelAccess, plan: Plan, before: Observed, changes: ChangeSet) -> None:
@@ -79,7 +88,7 @@ def _make_changes(kernel: KernelAccess, plan: Plan, before: Observed, changes: C
         from meshnet.core.kernel.netfilter import nft
 
         run_task(nft.begin_version_check)  # raises a clear error if nft is too old
-    are_steps_outdated = _prepare_seal(kernel, before.managed, plan)
+    are_steps_outdated = _keep_older_connections(kernel, before.managed, plan)
     if are_steps_outdated:
         _converge(kernel, plan)
     elif _changes_zones(before.managed, plan):
@@ -106,11 +115,15 @@ def _traits(plan: Plan) -> Traits:
     return read_traits(plan)
 
 
-def _prepare_seal(kernel: KernelAccess, old: Plan, new: Plan) -> bool:
-    """Keep the open connections through a namespace's first seal. Return whether that has changed the rules."""
-    if not _traits(new).has_seal or _traits(old).has_seal:
+def _keep_older_connections(kernel: KernelAccess, old: Plan, new: Plan) -> bool:
+    """Give open connections the conntrack entries that the new rules need. Return whether that changed the rules."""
+    traits = _traits(new)
+    is_first_seal = traits.has_seal and not _traits(old).has_seal
+    # Once a seal is in force, a connection without an entry stays shut.
+    is_unsealed_pod = traits.keeps_older and not traits.has_seal
+    if not (is_first_seal or is_unsealed_pod) or not kernel.may_have_connections():
         return False
-    from meshnet.core.reconciler.conntrack.first_seal import keep_open_connections
+    from meshnet.core.reconciler.conntrack.older import keep_open_connections
 
     return keep_open_connections(kernel, new, may_pause=not old.backends)
 

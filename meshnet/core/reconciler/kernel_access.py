@@ -13,7 +13,7 @@ from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.rtnetlink import RoutingState
 from meshnet.core.kernel.process.tasks import Task, deferred_task, run_all
 from meshnet.core.model.cidr import Family
-from meshnet.core.model.errors import ToolError, UnsupportedError
+from meshnet.core.model.errors import ToolError, UnsupportedError, describe_error
 from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, EARLY_DEMUX, ISTIO_TABLES, ROUTE_PROTOCOL
 from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import Observed, Plan, SetText, Step
@@ -142,6 +142,30 @@ class KernelAccess:
         from meshnet.core.kernel.netlink import conntrack
 
         return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
+
+    def may_have_connections(self) -> bool:
+        """Return False if the namespace surely has no open TCP connection, as a new pod doesn't."""
+        from meshnet.core.kernel import tcp_activity
+
+        return tcp_activity.has_tcp_sockets() or tcp_activity.has_forwarded()
+
+    def keep_half_closed(self, *, on: bool) -> None:
+        """Raise or restore conntrack's timeout for half-closed connections, or warn. The rules work without it."""
+        from meshnet.core.kernel import close_wait
+
+        try:
+            if on:
+                close_wait.raise_timeout()
+            else:
+                close_wait.restore_timeout()
+        except (OSError, ToolError) as error:
+            problem = f"cannot change the sysctl {close_wait.NAME} ({describe_error(error)})"
+            if on:
+                problem += (
+                    ", so a half-closed connection that pauses for longer loses its last data; "
+                    f"load the module nfnetlink_cttimeout, or set that sysctl to {close_wait.ENOUGH_SECONDS}"
+                )
+            self.notices.append(Notice(problem, is_warning=True))
 
     def delete_connections(self, entries: Iterable[Entry]) -> None:
         """Delete entries from the conntrack table."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.core.kernel.release import kernel_has_ipv6 as kernel_has_ipv6
@@ -11,6 +11,7 @@ from meshnet.core.model.value import replace
 
 if TYPE_CHECKING:
     from meshnet.core.model.host_spec import AnySpec
+    from meshnet.core.model.rule_id import RuleId
     from meshnet.core.model.spec import Spec
     from meshnet.core.rules.program import Program
 
@@ -60,6 +61,11 @@ def changes_arriving_ports(specs: Sequence[AnySpec], program: Program) -> bool:
 
 def ipv4_only(facts: Facts) -> Facts:
     return replace(facts, families=(4,), rule_families=(4,))
+
+
+def with_written_marks(facts: Facts, rule_ids: Iterable[RuleId]) -> Facts:
+    """Return facts that avoid marks only if these rules do. The sysctls may have changed since they were written."""
+    return replace(facts, avoids_marks=any(rule_id.is_unmarked_capture for rule_id in rule_ids))
 
 
 def with_remembered(facts: Facts, remembered: Facts) -> Facts:

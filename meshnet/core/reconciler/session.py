@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from meshnet.core.kernel import debug, netns
-from meshnet.core.kernel.facts import gather_facts, needs_next_hops, runs_systemd
+from meshnet.core.kernel.facts import gather_facts, needs_next_hops, read_mark_sysctls, runs_systemd
 from meshnet.core.kernel.netfilter import detect, ipsets
 from meshnet.core.kernel.netfilter.detect import Backend
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
@@ -144,6 +144,14 @@ class Session:
         """Add warnings to ``notices``, unless they are there already."""
         self._collect([Notice(text, is_warning=True) for text in texts])
 
+    def warn_about_sysctls(self, spec: Spec) -> None:
+        """Name the sysctls that break a pod's traffic in spite of its rules."""
+        self._add_mark_sysctls()
+        if self.facts.avoids_marks:
+            from meshnet.core.spec.warnings import mark_sysctl_warnings
+
+            self.warn(*mark_sysctl_warnings(spec, read_mark_sysctls()))
+
     def changes(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return how the namespace differs from the specs. Raises UnknownStateError if its rules can't be read."""
         from meshnet.core.reconciler.unreadable import iptables_problems, require_readable
@@ -157,13 +165,15 @@ class Session:
         return self._collect_notices(changes)
 
     def lacks_only_clash_rules(self, spec: Spec) -> bool:
-        """Return whether the namespace has exactly the spec's other rules, as 0.2.0 wrote them."""
-        facts = replace(self._facts_for((spec,)), has_clash_modules=False, zones_tcp_queries=True)
-        plan = self._build_plan((spec,), facts)
-        without_marker = tuple(entry for entry in plan.routing if not is_early_demux_marker(entry))
-        plans = {plan, replace(plan, routing=without_marker)}
+        """Return whether the namespace has exactly the spec's other rules, as 0.2.0 or a smaller kernel has them."""
         if spec.profile == "istio":
             return False
+        facts = replace(self._facts_for((spec,)), has_clash_modules=False, zones_tcp_queries=True)
+        plans = set()
+        for is_before_0_8 in (False, True):
+            plan = self._build_plan((spec,), replace(facts, is_before_0_8=is_before_0_8))
+            without_marker = tuple(entry for entry in plan.routing if not is_early_demux_marker(entry))
+            plans |= {plan, replace(plan, routing=without_marker)}
         return any(not pending_changes(self.kernel, candidate).differences for candidate in plans)
 
     def preview(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
@@ -206,6 +216,7 @@ class Session:
 
     def repeat(self, reusable: ReusablePlan) -> Receipt | None:
         """Apply the plan of an earlier pod. Return None, with nothing changed, if it doesn't fit or doesn't load."""
+        self._add_mark_sysctls()
         if reusable.names_node:
             self._add_node_addresses()
         if reusable.circumstances != self._circumstances(reusable.plan):
@@ -290,10 +301,16 @@ class Session:
             from meshnet.core.kernel.host_facts import with_host_facts
 
             self.facts = with_host_facts(self.facts, *specs)
+        if interceptions:
+            self._add_mark_sysctls()
         facts = requirements.with_remembered(self.facts, self.remembered)
         if any(spec.inbound.excludes_node for spec in interceptions) and not facts.node:
             self._add_node_addresses()
         return requirements.with_remembered(self.facts, self.remembered)
+
+    def _add_mark_sysctls(self) -> None:
+        if self.facts.avoids_marks is None:
+            self.facts = replace(self.facts, avoids_marks=bool(read_mark_sysctls()))
 
     def _add_node_addresses(self) -> None:
         from meshnet.core.kernel.node import with_node_addresses

@@ -17,6 +17,7 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
     """
     routing = routing_entries(program)
     traits = traits_of(program.rules())
+    traits = replace(traits, keeps_older=program.keeps_older, keeps_half_closed=program.keeps_half_closed)
     if backend == "nftables":
         from meshnet.core.render import nftables
 

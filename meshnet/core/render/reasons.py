@@ -73,6 +73,7 @@ RULE_REASONS = {
     "mangle.post.seal.*": "Kill switch: look at each connection that must not leave directly.",
     "*.seal.* *.seal": "Kill switch: label what is proxied or rejected, so that it can't leave directly.",
     # The rules of a Host, and gateways
+    "*.tproxy.tag": "Record in conntrack that the connection is intercepted, so that it can't pass for an older one.",
     "*.mid-stream": "Leave alone the connections that are older than the rules. Intercepting them would break them.",
     "*.capture.enter *.capture.routed": "Go through the spec's rules in their order.",
     "*.capture.judged": "Skip the connections that the mangle table has already let pass.",
@@ -87,6 +88,8 @@ RULE_REASONS = {
     "addresses. The mark makes the kernel deliver it locally.",
     "*.gateway.reroute *.gateway.done": "TPROXY works only on arriving packets. Mark local ones, so that they are "
     "routed to lo and arrive again.",
+    "*.gateway.forgotten-*": "If conntrack has lost a connection, let the client speak first. Its packets would "
+    "otherwise count as replies, and leave directly.",
     "*.gateway.errors": "Deliver ICMP errors to the proxy, so that it learns the path MTU.",
     "*.gateway.answer *.gateway.translated *.gateway.rejected": "Keep the proxy's answers, and connections that NAT "
     "or a rejection has claimed, away from TPROXY.",
@@ -96,6 +99,13 @@ RULE_REASONS = {
     "*.rule:*:proxy-* *.sidecar.* *.sidecar-* *.out.dns.[ug]id-* *.out.dns.mark*": "Don't intercept the proxy's own "
     "traffic. It would loop back to the proxy.",
     # A sidecar
+    "*.capture-unmarked *.accept-unmarked": "Deliver packets for this pod's addresses to the proxy without a mark. "
+    "A sysctl such as src_valid_mark would apply that mark to the route back to the client.",
+    "*.in.early.*": "Hand the later segments of an intercepted connection to the proxy's socket at once.",
+    "*.out.early.*": "The rest of the chain is for new connections on lo and for resets. Let other segments skip it.",
+    "*.vm.client": "Keep a client with the proxy, even if the pod's DNAT gives its packets a VM's address.",
+    "*.vm.request": "Clear the proxy's mark, so that the pod's DNAT can route the connection to a VM.",
+    "*.vm.reply": "Mark a VM's replies to the proxy, which connected from the client's address, for local delivery.",
     "*.guard.*-passthrough *.guard.*-localhost": "Drop packets that carry an address of lo over another interface. "
     "A neighbour could otherwise pose as a local client.",
     "*.invalid *.invalid.drop": "Drop packets that conntrack calls invalid. They skip NAT, and would cause a reset.",

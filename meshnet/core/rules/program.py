@@ -82,6 +82,7 @@ class Program:
 
     ``nft_table`` is the table name for the nftables backend. ``route_localnet`` is true if the kernel must route
     127.0.0.0/8 on interfaces other than ``lo``. ``has_hosts`` is true if one of the specs is a ``Host``.
+    ``keeps_older`` and ``keeps_half_closed`` become the plan's ``Traits``.
     """
 
     name: str
@@ -94,6 +95,8 @@ class Program:
     nft_table: str = NFT_TABLE
     route_localnet: bool = False
     has_hosts: bool = False
+    keeps_older: bool = False
+    keeps_half_closed: bool = False
 
     def admitted_sets(self) -> dict[str, Family]:
         """Return the family of each set that meshnet's proxy fills, by name."""

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from meshnet.core.model.cidr import LOOPBACK, Cidr
 from meshnet.core.model.spec import Spec
+from meshnet.core.model.text import printable
 
 if TYPE_CHECKING:
     from meshnet.core.model.host_spec import AnySpec
 
 SUGGESTED_PASSTHROUGH = "192.0.2.6"
 """Reserved for documentation (RFC 5737), so no real host has it, and outside the private ranges that servers trust."""
+
+SRC_VALID_MARK = ".src_valid_mark"
+FWMARK_ACCEPT = ".tcp_fwmark_accept"
 
 
 def has_loopback_passthrough(spec: Spec) -> bool:
@@ -39,6 +43,28 @@ def local_client_warnings(spec: Spec) -> Iterator[str]:
         f"remote clients look local: the application sees them as {addresses}, which servers such as Redis trust; "
         f"{profile}{fix}"
     )
+
+
+def mark_sysctl_warnings(spec: Spec, enabled: Iterable[str]) -> Iterator[str]:
+    """Yield a warning if some of the enabled sysctls break traffic that the rules can't deliver without a mark."""
+    inbound = spec.inbound
+    fix = "set that to 0 in this network namespace"
+    if spec.profile == "istio":
+        if not (inbound.active and inbound.mode == "tproxy"):
+            return
+        traffic = "inbound connections in the istio profile's TPROXY mode"
+        harmful: tuple[str, ...] = (SRC_VALID_MARK, FWMARK_ACCEPT)
+        fix += ", or use the meshnet profile"
+    elif spec.outbound.active and spec.outbound.mode == "tproxy" and spec.interfaces.all_guests:
+        traffic = "the guests' connections in TPROXY mode"
+        harmful = (SRC_VALID_MARK, FWMARK_ACCEPT)
+    elif spec.has_return_path or (inbound.active and inbound.original_source and spec.interfaces.guest):
+        traffic = "the IPv4 replies from a VM or another host to a proxy that keeps its client's address"
+        harmful = (SRC_VALID_MARK,)
+    else:
+        return
+    if settings := [f"{name}=1" for name in enabled if name.endswith(harmful)]:
+        yield f"with the sysctl {printable(', '.join(settings), 300)}, the kernel loses {traffic}; {fix}"
 
 
 def raw_header_warnings(spec: Spec, is_own: Callable[[Cidr], bool] = lambda _: False) -> Iterator[str]:

@@ -10,6 +10,7 @@ from functools import partial
 from meshnet.core.compiler.common import preserves_source
 from meshnet.core.compiler.meaning import predict
 from meshnet.core.kernel import links
+from meshnet.core.kernel.netlink import conntrack_create
 from meshnet.core.model import value
 from meshnet.core.model.cidr import Family, format_address
 from meshnet.core.model.errors import BusyError, describe_error
@@ -26,12 +27,8 @@ from meshnet.probe.traffic.network import ProbeTestbed
 from meshnet.probe.verify import probe_result
 
 LEFT_ALONE = Prediction("direct", "enrol")
-MID_STREAM_RULES = {
-    ("in", "tproxy"): ["mangle.in.tproxy.mid-stream"],
-    ("in", "redirect"): ["nat.in.guard.mid-stream"],
-    ("out", "redirect"): ["nat.out.guard.mid-stream"],
-}
-"""The rules that exempt an older connection, by direction and mode."""
+MID_STREAM_RULES = {("in", "tproxy"): ["mangle.in.tproxy.mid-stream"]}
+"""The rules that exempt an older connection, by direction and mode. NAT needs none, because it has an entry."""
 
 
 class LaterPackets:
@@ -99,6 +96,8 @@ class LaterPackets:
             with testbed.pod.entered():
                 client = sockets.enter_context(open_as_sender(flow))
                 server = outside
+        with testbed.pod.entered():  # as apply does for an older connection
+            conntrack_create.track([(flow.family, ((flow.source, source[1]), (flow.destination, flow.port)))])
         connections.join_without_handshake(client, server, source, target)
         connections.exchange(client, server)
 
@@ -121,7 +120,7 @@ class LaterPackets:
                 case = replace(probe, name=f"reused port: {name}", predicted=predicted)
                 self._record(case, partial(play, steps, case), needs)
         if routed := self._route_through_pod(probe):
-            self._record(routed, partial(play, converse, routed), ["mangle.in.tproxy.mark"])
+            self._record(routed, partial(play, converse, routed), [])
 
     def _route_through_pod(self, probe: Probe) -> Probe | None:
         """Return a probe for an address that the pod doesn't have. Only a mark delivers its later segments locally."""

@@ -141,6 +141,9 @@ CASES: dict[str, tuple[Callable[[PortUser], None], tuple[str, ...]]] = {
     ),
     "of the proxy's closed connection": (_reuse_closed_port, ("nat.in.clash.closed",)),
     "a repeated SYN is not refused": (_repeat_syn, ("mangle.out.clash.refusal",)),
-    "a SYN after a reset is not refused": (_clash_after_reset, ("mangle.input.clash.stale",)),
+    "a SYN after a reset is not refused": (
+        _clash_after_reset,
+        ("mangle.in.clash.enter", "mangle.in.clash.stale", "mangle.in.tproxy.tag"),
+    ),
 }
 """For each probe's name, its steps and the ids of the rules without which they fail."""

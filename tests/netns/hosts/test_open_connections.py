@@ -177,7 +177,7 @@ def test_local_connections_survive_a_first_apply_without_conntrack(router, backe
 def test_a_router_without_conntrack_learns_its_active_connections(router, backend, monkeypatch):
     flows = [router.open(CLIENT, family=family) for family in SERVER]
     monkeypatch.setattr(
-        "meshnet.core.reconciler.conntrack.first_seal.sleep", lambda _: [router.outcome(flow) for flow in flows]
+        "meshnet.core.reconciler.conntrack.older.sleep", lambda _: [router.outcome(flow) for flow in flows]
     )
     changes = router.apply("tproxy", backend=backend)
     assert any("conntrack was empty" in notice for notice in changes.notices)

@@ -23,14 +23,20 @@ rules:
 - {from: {users: [1000]}, action: reject}
 """
 UNNOTICEABLE = {
-    "mangle.in.tproxy.accept": "the marked segment then matches the rule for older connections, which also passes it",
-    "mangle.in.tproxy.reply": "that rule also passes each reply that has a socket. Only a guest's replies have none",
+    "mangle.in.early.capture": "without this shortcut, the rule for open sockets delivers the same segments",
+    "mangle.in.early.capture.no-listener": "it matches only while nothing listens",
+    "mangle.in.tproxy.established": "the shortcut comes first, except for connections from before an upgrade",
+    "mangle.in.tproxy.mark": "likewise",
+    "mangle.in.tproxy.accept": "likewise",
+    "mangle.out.early.application": "it only saves time",
+    "mangle.out.early.leaving": "likewise",
+    "mangle.in.clash.forgotten": "it matches only after conntrack has lost a connection",
+    "mangle.in.tproxy.reply": "the rule for older connections also passes replies, after their SYN",
     "mangle.in.clash.proxy": "on nftables, a socket in TIME-WAIT doesn't lead to its chain",
     "nat.out.validation.uid-1337": "in IPv6 REDIRECT mode, the rule for the proxy's own pod redirects ::6 too",
     "nat.out.validation.gid-1337": "likewise",
     "mangle.in.clash.unanswered": "it only shortens a wait, after one port has clashed twice in a minute",
     "mangle.in.tproxy.capture.no-listener": "it matches only while nothing listens, and verify provides a listener",
-    "nat.in.guard.mid-stream": "in TPROXY mode, the later nat rules need a mark that an older connection lacks",
     "nat.out.passthrough.bypass": "in TPROXY mode, the rules for the proxy's ids and for lo exempt the same packets",
     "nat.out.original-source.done": "likewise, in TPROXY mode",
     "mangle.out.original-source.done": "in REDIRECT mode, no later rule of its chain matches the proxy's packets",
@@ -86,8 +92,8 @@ def test_each_rule_of_a_host(namespace):
     ("name", "backend", "family", "steps"),
     [
         ("tproxy", "iptables-legacy", 4, ("ports", "proxy", "closed")),
-        ("tproxy", "nftables", 6, ("translated", "mid-stream")),
-        ("redirect", "iptables-nft", 6, ("mid-stream", "invalid")),
+        ("tproxy", "nftables", 6, ("translated", "mid-stream", "tag", "stale")),
+        ("redirect", "iptables-nft", 6, ("invalid",)),
     ],
 )
 def test_rules_that_no_first_packet_needs(namespace, name, backend, family, steps):
@@ -95,7 +101,7 @@ def test_rules_that_no_first_packet_needs(namespace, name, backend, family, step
         return [deletion for deletion in candidates if deletion[0].step in steps]
 
     unnoticed, total = unnoticed_by_probes(namespace, pod_spec(name, family), backend, family, choose)
-    assert total >= 3 and set(unnoticed) <= set(UNNOTICEABLE)
+    assert total >= len(steps) and set(unnoticed) <= set(UNNOTICEABLE)
 
 
 @pytest.mark.slow
@@ -121,13 +127,13 @@ def test_a_running_proxy_gets_no_probe_and_fewer_rules_are_proven(namespace, bac
 
 
 @pytest.mark.slow
-def test_a_firewall_may_stop_a_connection_without_a_syn(namespace):
-    desired = pod_spec("redirect", 4)
+def test_an_older_connection_passes_a_firewall_that_demands_a_syn(namespace):
+    desired = pod_spec("tproxy", 4)
     meshnet.apply(desired, netns=namespace.ref.text, backend="iptables-nft")
     foreign.firewall(namespace, "nft", "-A INPUT -p tcp ! --syn -m conntrack --ctstate NEW -j DROP")
     result = meshnet.verify(desired, netns=namespace.ref.text)
-    assert result.ok and "older" in str(result.not_probed[0]), str(result)
-    assert "nat.in.guard.mid-stream" in {rule.id for rule in result.rules_unproven}
+    assert result.ok and not result.not_probed, str(result)
+    assert "mangle.in.tproxy.mid-stream" not in {rule.id for rule in result.rules_unproven}
 
 
 @pytest.mark.slow

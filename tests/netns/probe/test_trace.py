@@ -269,14 +269,14 @@ def test_invalid_arguments(pod: Pod, args: tuple[str, ...], message: str, capsys
 NFT_PATHS = {
     "in": [
         "inet meshnet nat_prerouting 1",
-        "inet meshnet nat_pre 2",
+        "inet meshnet nat_pre 1",
         "inet meshnet nat_inbound 3",
     ],
     "out": [
         "inet meshnet raw_output 1",
         "inet meshnet mangle_output 1",
         "inet meshnet nat_output 1",
-        "inet meshnet nat_out 9",
+        "inet meshnet nat_out 8",
     ],
 }
 

@@ -52,20 +52,27 @@ dropInvalid: true
 
 UNPROBED_RULES = {
     # These match mid-stream packets, and probes only send first packets.
-    "nat.in.guard.mid-stream",
-    "nat.out.guard.mid-stream",
+    "mangle.in.clash.forgotten",
     "mangle.in.guard.invalid",
     "mangle.in.tproxy.mid-stream",
+    # These match the connections that the proxy accepted under earlier rules.
+    "mangle.in.tproxy.established",
+    "mangle.in.tproxy.mark",
+    "mangle.in.tproxy.accept",
+    # These match only if the pod has a DNAT to a VM.
+    "mangle.in.vm.client",
+    "mangle.in.vm.reply",
     # This matches connections that were redirected before a switch to TPROXY.
     "mangle.in.tproxy.translated",
     # These match a client that connects again from the port of its own closed connection.
     "mangle.in.clash.proxy",
     "mangle.in.clash.unanswered",
-    "mangle.input.clash.stale",
+    "mangle.in.clash.stale",
     "mangle.out.clash.reset",
     "mangle.out.clash.refusal",
     # This matches when no proxy listens, but the test listeners always do.
     "mangle.in.tproxy.capture.no-listener",
+    "mangle.in.early.capture.no-listener",
     # These match packets without a socket owner, and every probe has one.
     "nat.out.groups.others.no-owner",
     "raw.out.groups.others.no-owner",

@@ -2,9 +2,9 @@
 
 The passes allow for this behaviour of NAT and conntrack. Names in parentheses are in the kernel source.
 
-- The nat table treats the next segment of an untracked connection as a new connection. meshnet therefore redirects only
-  SYNs.
-- **``SO_ORIGINAL_DST`` also succeeds without a redirect (``getorigdst``), so a naive proxy connects to itself.
+- The nat table treats the next segment of an untracked connection as a new connection. A forgotten connection
+  thus finds its proxy again, and an older one needs an entry (``core/reconciler/conntrack/older.py``).
+- ``SO_ORIGINAL_DST`` also succeeds without a redirect (``getorigdst``), so a naive proxy connects to itself.
 - A UDP reply must come from the address that received the request, or NAT isn't undone. A wildcard socket needs
   IP_PKTINFO.
 - Redirecting to a single port can change source ports, to keep tuples apart. Redirecting to a range preserves them.

@@ -99,7 +99,9 @@ class _Chains:
         if self._spec.is_sealed and all(capture.action == "redirect" for capture in acting):
             # Since mangle, another program may have changed the mark that identifies the proxy.
             self._add(chain, "judged", [HasLabel(labels.SEEN), lacks_label(labels.SEALED)], Return(), origin)
-        if not self._spec.takes_open_connections:
+        # Without a seal, this would let a connection that conntrack has forgotten past the proxy.
+        may_exempt = self._spec.is_sealed or self._draft.facts.is_before_0_8
+        if may_exempt and not self._spec.takes_open_connections:
             self._add(chain, "mid-stream", [*MID_STREAM], Return(), origin)
 
     def _exemption(self, capture: Capture) -> Target:

@@ -77,11 +77,12 @@ def exclude_interfaces(draft: Draft) -> None:
 
 
 def exclude_open_connections(draft: Draft) -> None:
-    """Exclude connections that were opened before the rules were installed.
+    """Exempt every segment that conntrack doesn't know from NAT, as the rules before 0.8.0 did.
 
-    Conntrack hasn't seen these connections, so the nat table treats their next segment as the start of a new one.
-    Redirecting that segment would make both peers hang.
+    That also let forgotten connections past the proxy. ``core/reconciler/conntrack/older.py`` has replaced it.
     """
+    if not draft.facts.is_before_0_8:
+        return
     has_only_captures = any(spec.is_host for spec in draft.intent.captures) and not draft.spec.intercepts_anything
     if draft.spec.enrol != "new-connections" or has_only_captures:  # captures have their own exclusion
         return

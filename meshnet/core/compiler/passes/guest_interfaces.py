@@ -40,7 +40,7 @@ def add_jump_before_exclusions(draft: Draft) -> None:
     suffix, spec_field = interface_rule_labels(guests, "interfaces.guest")
     chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
     from_guest = Interface("in", guests)
-    if spec.enrol == "new-connections":
+    if spec.enrol == "new-connections" and draft.facts.is_before_0_8:
         draft.add(chain, f"in.guest.{suffix}-open", [from_guest, TCP, NOT_INITIAL_SYN], Return(), "enrol")
     draft.add(chain, f"in.guest.{suffix}-first", [from_guest], Jump(GUEST_CHAIN), spec_field)
 

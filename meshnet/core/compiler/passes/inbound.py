@@ -6,7 +6,14 @@ which the sidecar opens to the address of its own pod.
 
 from __future__ import annotations
 
-from meshnet.core.compiler.common import captures_dns, has_own_pod_only_traffic, not_to_loopback, sidecar_identities
+from meshnet.core.compiler.common import (
+    TO_THIS_HOST,
+    captures_dns,
+    has_own_pod_only_traffic,
+    may_serve_guest,
+    not_to_loopback,
+    sidecar_identities,
+)
 from meshnet.core.compiler.draft import (
     DIVERT_CHAIN,
     INBOUND_CHAIN,
@@ -17,10 +24,13 @@ from meshnet.core.compiler.draft import (
     Draft,
 )
 from meshnet.core.compiler.passes import port_clash
+from meshnet.core.compiler.passes.port_clash import taken_by_tproxy
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import SIDECAR_AGENT_PORTS
 from meshnet.core.model.ports import PortRange
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import source
+from meshnet.core.rules.extensions.connmark import SetConnectionMark
 from meshnet.core.rules.extensions.conntrack import in_direction, in_state
 from meshnet.core.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.core.rules.extensions.mark import has_mark, set_mark
@@ -32,6 +42,8 @@ from meshnet.core.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.core.rules.extensions.tproxy import tproxy_to
 from meshnet.core.rules.extensions.verdicts import Accept, Jump, Return
 from meshnet.core.rules.match import Match, Target
+
+TO_POD = (Interface("in", ("lo",), negated=True), TO_THIS_HOST)
 
 
 def intercept_with_redirect(draft: Draft) -> None:
@@ -82,29 +94,79 @@ def _except_ports(*numbers: int) -> list[Match]:
 
 
 def intercept_with_tproxy(draft: Draft) -> None:
-    """Intercept inbound connections in TPROXY mode."""
+    """Intercept inbound connections in TPROXY mode.
+
+    Conntrack records which connections TPROXY took. Their sockets can't tell, because the ACK that follows a SYN cookie
+    has none, and finds the application's listener.
+    """
     spec = draft.spec
     if spec.inbound.mode != "tproxy" or not spec.inbound.active:
         return
     _add_tproxy_exemptions(draft)
-    mark = spec.marks.inbound_mark
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
     _add_exclusions(draft, "mangle")
-    chain: tuple[TableName, str] = ("mangle", INBOUND_CHAIN)
-    # Deliver packets of established connections to the sidecar's socket. SYNs are excluded, because a SYN could match
-    # an old TIME-WAIT socket and would then bypass the sidecar.
-    established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
-    draft.add(chain, "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
-    # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets.
-    # SYNs are excluded here too, because HasSocket could match them to the application's listener.
-    if spec.enrol == "new-connections":
-        mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
-        draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
+    _divert_to_open_sockets(draft)
+    _skip_older_connections(draft)
     port_clash.skip_tproxy(draft, _port_matches(draft))
-    target = tproxy_to(spec.inbound.port.first, mark)
-    draft.add(chain, "in.tproxy.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
-    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.mark", MATCH_ALL, set_mark(mark), "marks.inbound")
-    draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.accept", MATCH_ALL, Accept(), "inbound.mode")
+    selected: list[Match] = [TCP, *_port_matches(draft)]
+    if not draft.facts.is_before_0_8:
+        tag = spec.marks.outbound_mark
+        set_tag = SetConnectionMark(tag.number, tag.mask)
+        draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.tag", selected, set_tag, "inbound.ports")
+    _add_tproxy(draft, INBOUND_CHAIN, "in.tproxy.capture", selected)
+
+
+def _divert_to_open_sockets(draft: Draft) -> None:
+    """Deliver the segments of the connections that the sidecar accepted under earlier rules."""
+    # A SYN could match an old TIME-WAIT socket, and would then bypass the sidecar.
+    established: list[Match] = [TCP, NOT_INITIAL_SYN]
+    if not draft.facts.is_before_0_8:
+        established.append(in_state("ESTABLISHED"))
+    established.append(HasSocket(transparent=True))
+    draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
+    divert: tuple[TableName, str] = ("mangle", DIVERT_CHAIN)
+    if draft.intent.avoids_marks:
+        draft.add(divert, "in.tproxy.accept-unmarked", TO_POD, Accept(), "inbound.mode")
+    draft.add(divert, "in.tproxy.mark", MATCH_ALL, set_mark(draft.spec.marks.inbound_mark), "marks.inbound")
+    draft.add(divert, "in.tproxy.accept", MATCH_ALL, Accept(), "inbound.mode")
+
+
+def _skip_older_connections(draft: Draft) -> None:
+    """Exempt the connections that conntrack knows, and that were never intercepted. TPROXY would drop their packets."""
+    if draft.spec.enrol != "new-connections":
+        return
+    older: list[Match] = [TCP, NOT_INITIAL_SYN]
+    if draft.facts.is_before_0_8:
+        older.append(HasSocket())
+    else:
+        older += [in_state("ESTABLISHED"), replace(taken_by_tproxy(draft.spec), negated=True)]
+    draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.mid-stream", older, Return(), "enrol")
+
+
+def _deliver_early(draft: Draft) -> None:
+    """Hand an intercepted connection's later segments straight to TPROXY, which finds their socket or the listener."""
+    if not draft.facts.is_before_0_8:
+        later = [TCP, NOT_INITIAL_SYN, taken_by_tproxy(draft.spec), in_state("DNAT", negated=True)]
+        _add_tproxy(draft, PREROUTING_CHAIN, "in.early.capture", later)
+
+
+def _add_tproxy(draft: Draft, chain: str, rule_id: str, matches: list[Match]) -> None:
+    """Hand the matching packets to the inbound listener, or to their connection's socket."""
+    listener = draft.spec.inbound.port.first
+    mark = draft.spec.marks.inbound_mark
+    if draft.intent.avoids_marks:
+        without_mark = tproxy_to(listener, replace(mark, number=0))
+        draft.add(("mangle", chain), f"{rule_id}-unmarked", [*matches, *TO_POD], without_mark, "inbound.ports")
+    draft.add(("mangle", chain), rule_id, matches, tproxy_to(listener, mark), "inbound.ports")
+
+
+def _keep_from_guest(draft: Draft) -> None:
+    """Deliver an intercepted connection locally, although the pod's DNAT has given it a VM's address after TPROXY."""
+    if not may_serve_guest(draft.spec) or draft.facts.is_before_0_8 or draft.intent.avoids_marks:
+        return
+    deliver_locally = set_mark(draft.spec.marks.inbound_mark)
+    matches = [TCP, taken_by_tproxy(draft.spec), in_state("DNAT")]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.vm.client", matches, deliver_locally, "interfaces.guest")
 
 
 def _add_tproxy_exemptions(draft: Draft) -> None:
@@ -112,9 +174,11 @@ def _add_tproxy_exemptions(draft: Draft) -> None:
     # On lo, only own-pod connections are intercepted. They carry the outbound mark, so skip packets without it.
     unmarked_on_lo: list[Match] = [Interface("in", ("lo",)), has_mark(draft.spec.marks.outbound_mark, negated=True)]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.loopback", unmarked_on_lo, Return(), "inbound.mode")
+    _deliver_early(draft)
     # Skip replies. A reply to a VM or nested container has no local socket, so TPROXY would treat it as new.
     reply: list[Match] = [TCP, in_direction("REPLY")]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
+    _keep_from_guest(draft)
     # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode.
     translated: list[Match] = [TCP, in_state("DNAT")]
     if port_clash.has_socket_clash(draft):

@@ -9,6 +9,7 @@ from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import ZONE_INBOUND_UDP
 from meshnet.core.model.ports import PortRange
 from meshnet.core.model.spec import Inbound, port
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import source
 from meshnet.core.rules.extensions.conntrack import in_direction
 from meshnet.core.rules.extensions.interfaces import Interface
@@ -39,10 +40,15 @@ def intercept(draft: Draft) -> None:
 def _intercept_with_tproxy(draft: Draft) -> None:
     # Unlike nat, mangle also sees the replies to the pod's own datagrams.
     _enter_chain(draft, "mangle", [in_direction("ORIGINAL")])
+    rule_id = "in.udp.capture"
+    mark = draft.spec.marks.inbound_mark
+    if draft.intent.avoids_marks:
+        rule_id += "-unmarked"
+        mark = replace(mark, number=0)
     for listener, matches in _listener_matches(draft.spec.inbound):
         for family in draft.families:
-            target = tproxy_to(listener, draft.spec.marks.inbound_mark, LOCALHOST[family].network)
-            draft.add(("mangle", UDP_CHAIN), "in.udp.capture", matches, target, FIELD, family)
+            target = tproxy_to(listener, mark, LOCALHOST[family].network)
+            draft.add(("mangle", UDP_CHAIN), rule_id, matches, target, FIELD, family)
 
 
 def _intercept_with_redirect(draft: Draft) -> None:

@@ -59,6 +59,7 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     port_clash.limit_source_ports,
     _route_tunnel_replies,
     return_path.mark_replies,
+    return_path.mark_guest_replies,
     _route_backend_replies,
     _compile_captures,
     _seal_pod,
@@ -69,6 +70,7 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     guard.drop_invalid,
     # Guests, and the sidecar's connections within its pod.
     guest_interfaces.add_jumps,
+    return_path.finish_early,
     passthrough.bypass,
     return_path.mark_application_replies,
     passthrough.redirect_validation,

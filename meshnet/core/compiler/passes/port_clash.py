@@ -47,10 +47,12 @@ from meshnet.core.compiler.draft import (
     Draft,
 )
 from meshnet.core.compiler.passes.inbound_udp import server_ports
+from meshnet.core.compiler.passes.return_path import to_application
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import UPSTREAM_PORTS, ZONE_UPSTREAM
 from meshnet.core.model.ports import PortRange, Transport
 from meshnet.core.model.spec import Spec, port
+from meshnet.core.rules.extensions.connmark import has_connection_mark
 from meshnet.core.rules.extensions.conntrack import NotAssured, in_state
 from meshnet.core.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.core.rules.extensions.mark import has_mark, set_mark
@@ -58,7 +60,7 @@ from meshnet.core.rules.extensions.nat import KeepDestination, Translate, redire
 from meshnet.core.rules.extensions.ports import destination_ports, source_ports
 from meshnet.core.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.core.rules.extensions.sockets import HasSocket
-from meshnet.core.rules.extensions.tcp_flags import INITIAL_SYN, TCP_FLAGS, TcpFlags
+from meshnet.core.rules.extensions.tcp_flags import INITIAL_SYN, NOT_INITIAL_SYN, TCP_FLAGS, TcpFlags
 from meshnet.core.rules.extensions.track import Track, zone
 from meshnet.core.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.core.rules.match import Match
@@ -160,16 +162,31 @@ def has_socket_clash(draft: Draft) -> bool:
     return draft.facts.has_clash_modules and preserves_source(draft.spec) and draft.spec.inbound.mode == "tproxy"
 
 
+def taken_by_tproxy(spec: Spec) -> Match:
+    """Return the match for the inbound connections that TPROXY took. Those that a clash has redirected don't count."""
+    return has_connection_mark(spec.marks.outbound_mark)
+
+
 def skip_tproxy(draft: Draft, port_matches: tuple[Match, ...]) -> None:
     """Mark a SYN that matches one of the application's sockets for REDIRECT, because TPROXY would drop it."""
     if not has_socket_clash(draft):
         return
     taken = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, INITIAL_SYN, HasSocket(is_full=True)]
     draft.add(("mangle", INBOUND_CHAIN), "in.clash.enter", taken, Jump(CLASH_CHAIN), INBOUND_FIELD)
+    if not draft.facts.is_before_0_8:
+        # If conntrack forgets a connection that was redirected, only the same redirect finds the proxy's socket.
+        forgotten = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, NOT_INITIAL_SYN, in_state("NEW")]
+        forgotten.append(HasSocket(is_full=True))
+        draft.add(("mangle", INBOUND_CHAIN), "in.clash.forgotten", forgotten, Jump(CLASH_CHAIN), INBOUND_FIELD)
     chain: tuple[TableName, str] = ("mangle", CLASH_CHAIN)
     draft.add(chain, "in.clash.proxy", [HasSocket(transparent=True)], Return(), INBOUND_FIELD)
     # The socket match also finds a listener on one address. The port range leaves most of its clients with TPROXY.
     may_clash: list[Match] = [TCP, source_ports((PortRange(*UPSTREAM_PORTS),))]
+    if not draft.facts.is_before_0_8:
+        # A SYN that reuses the entry of a reset connection gets its changed port instead of the redirect. It must wait
+        # until the entry or the application's socket is gone, and a refusal would end that wait.
+        stale = [*may_clash, taken_by_tproxy(draft.spec), in_state("DNAT")]
+        draft.add(chain, "in.clash.stale", stale, Drop(), INBOUND_FIELD)
     draft.add(chain, "in.clash.mark", may_clash, set_mark(draft.spec.marks.outbound_mark), INBOUND_FIELD)
     draft.add(chain, "in.clash.accept", may_clash, Accept(), INBOUND_FIELD)
 
@@ -189,6 +206,9 @@ def _avoid_closed_connections(draft: Draft) -> None:
     """Change the port if another conntrack entry has the same replies, as a closed connection does for two minutes."""
     intercepted: list[Match] = [TCP, has_mark(draft.spec.marks.inbound_mark)]
     draft.add(("nat", PREROUTING_CHAIN), "in.clash.closed", intercepted, KeepDestination(), INBOUND_FIELD)
+    if draft.intent.avoids_marks:  # the socket match finds the listener that TPROXY has chosen
+        unmarked: list[Match] = [TCP, HasSocket(transparent=True, wildcard=True)]
+        draft.add(("nat", PREROUTING_CHAIN), "in.clash.closed-unmarked", unmarked, KeepDestination(), INBOUND_FIELD)
     # Nothing listens on the new port, which a repeated SYN reaches without TPROXY. The kernel's reset ends the
     # conntrack entry. If the client doesn't get that reset, its next SYN starts afresh.
     draft.add(("mangle", OUTPUT_CHAIN), "out.clash.reset", [TCP, RESET], Jump(RESET_CHAIN), INBOUND_FIELD)
@@ -201,17 +221,16 @@ def _avoid_open_connections(draft: Draft) -> None:
     skipped_tproxy = has_mark(draft.spec.marks.outbound_mark)
     to_listener = redirect_to(port(draft.spec.inbound.port.first))
     draft.add(("nat", PREROUTING_CHAIN), "in.clash.open", [TCP, skipped_tproxy], to_listener, INBOUND_FIELD)
-    # A SYN that reuses the entry of a reset connection gets its port instead of the redirect. It must wait until the
-    # entry or the application's socket is gone, and a refusal would end that wait.
-    stale = [TCP, destination_ports((CHANGED_PORTS,)), INITIAL_SYN, skipped_tproxy, in_state("DNAT")]
-    draft.add(("mangle", INPUT_CHAIN), "input.clash.stale", stale, Drop(), INBOUND_FIELD)
+    if draft.facts.is_before_0_8:
+        stale = [TCP, destination_ports((CHANGED_PORTS,)), INITIAL_SYN, skipped_tproxy, in_state("DNAT")]
+        draft.add(("mangle", INPUT_CHAIN), "input.clash.stale", stale, Drop(), INBOUND_FIELD)
 
 
 def limit_source_ports(draft: Draft) -> None:
     """Move the proxy's source ports out of the range that clients use. Any later NAT rule would keep them."""
     if not has_socket_clash(draft):
         return
-    from_proxy = [TO_LOOPBACK_INTERFACE, TCP, INITIAL_SYN, has_mark(draft.spec.marks.inbound_mark), FROM_ELSEWHERE]
+    from_proxy = [TO_LOOPBACK_INTERFACE, TCP, INITIAL_SYN, to_application(draft), FROM_ELSEWHERE]
     into_range = Translate("SNAT", ports=UPSTREAM_PORTS)
     for family in draft.families:
         upstream = [not_to_loopback(family), *from_proxy]

@@ -13,6 +13,7 @@ from __future__ import annotations
 from meshnet.core.compiler.common import excludes_all_processes
 from meshnet.core.compiler.draft import MATCH_ALL, OUTPUT_CHAIN, REJECT_CHAIN, Draft
 from meshnet.core.rules.extensions.connmark import SetConnectionMark, has_connection_mark
+from meshnet.core.rules.extensions.conntrack import in_direction
 from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.protocol import TCP
 from meshnet.core.rules.extensions.reject import PROHIBITED, RESET, Reject
@@ -36,5 +37,7 @@ def add_reject_rules(draft: Draft) -> None:
     set_connection_mark = SetConnectionMark(mark.number, mark.mask)
     draft.add(("nat", REJECT_CHAIN), "out.otherwise.mark", [not_on_lo], set_connection_mark, SPEC_FIELD)
     marked: list[Match] = [not_on_lo, has_connection_mark(mark)]
+    if not draft.facts.is_before_0_8:
+        marked.append(in_direction("ORIGINAL"))  # inbound TPROXY gives its connections the same mark
     draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reset", [TCP, *marked], Reject(RESET), SPEC_FIELD)
     draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reject", marked, Reject(PROHIBITED), SPEC_FIELD)

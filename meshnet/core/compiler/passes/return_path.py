@@ -24,7 +24,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.core.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, preserves_source, sidecar_identities
+from meshnet.core.compiler.common import (
+    FROM_ELSEWHERE,
+    TO_ELSEWHERE,
+    may_serve_guest,
+    preserves_source,
+    sidecar_identities,
+)
 from meshnet.core.compiler.draft import (
     OUTPUT_CHAIN,
     POSTROUTING_CHAIN,
@@ -43,6 +49,7 @@ from meshnet.core.rules.extensions.mark import has_mark, set_mark
 from meshnet.core.rules.extensions.nat import KEEP_SOURCE
 from meshnet.core.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.core.rules.extensions.sockets import HasSocket
+from meshnet.core.rules.extensions.tcp_flags import TCP_FLAGS, TcpFlags
 from meshnet.core.rules.extensions.track import zone
 from meshnet.core.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.core.rules.match import Match, Target
@@ -51,6 +58,7 @@ if TYPE_CHECKING:
     from meshnet.core.model.captures import ReturnPath
 
 INBOUND_FIELD = "inbound.originalSource"
+GUEST_FIELD = "interfaces.guest"
 
 
 def mark_replies(draft: Draft) -> None:
@@ -163,14 +171,62 @@ def _mark_tcp_replies(draft: Draft) -> None:
     """Copy the mark of the sidecar's socket to its connection, and from there to the replies."""
     mark = draft.spec.marks.inbound_mark
     marked: list[Match] = [TCP, has_mark(mark)]
-    reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
     save = SaveMark(packet_mask=mark.mask, connection_mask=mark.mask)
-    restore = RestoreMark(packet_mask=mark.mask, connection_mask=mark.mask)
     draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, save, INBOUND_FIELD)
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), INBOUND_FIELD)
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, restore, INBOUND_FIELD)
+    request = marked
+    if _serves_guest(draft):
+        # The pod's DNAT routes the packet again, and the mark would keep it from the VM.
+        draft.add(("mangle", OUTPUT_CHAIN), "out.vm.request", marked, set_mark(Mark(0, mark.mask)), GUEST_FIELD)
+        request = [TCP, has_connection_mark(mark), in_direction("ORIGINAL")]
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", request, Return(), INBOUND_FIELD)
+    if not _finishes_early(draft):
+        _restore_mark(draft)
     # Skip the nat rules too, or they could redirect the sidecar's connection back to the sidecar.
-    draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), INBOUND_FIELD)
+    draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", [TCP, to_application(draft)], Return(), INBOUND_FIELD)
+
+
+def _restore_mark(draft: Draft) -> None:
+    mark = draft.spec.marks.inbound_mark
+    reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
+    restore = RestoreMark(packet_mask=mark.mask, connection_mask=mark.mask)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, restore, INBOUND_FIELD)
+
+
+def finish_early(draft: Draft) -> None:
+    """Let most segments skip the rest of mangle OUTPUT, which is for new connections on ``lo`` and for resets."""
+    if not _finishes_early(draft):
+        return
+    chain: tuple[TableName, str] = ("mangle", OUTPUT_CHAIN)
+    _restore_mark(draft)
+    is_remembered = has_connection_mark(draft.spec.marks.inbound_mark)
+    draft.add(chain, "out.early.application", [TCP, is_remembered], Return(), INBOUND_FIELD)
+    is_established = TcpFlags(TCP_FLAGS["SYN"] | TCP_FLAGS["RST"], 0)
+    leaving = [Interface("out", ("lo",), negated=True), TCP, is_established]
+    draft.add(chain, "out.early.leaving", leaving, Return(), INBOUND_FIELD)
+
+
+def _finishes_early(draft: Draft) -> bool:
+    has_long_chain = preserves_source(draft.spec) and draft.spec.inbound.mode == "tproxy"
+    return has_long_chain and not (may_serve_guest(draft.spec) or draft.facts.is_before_0_8)
+
+
+def to_application(draft: Draft) -> Match:
+    """Return how the nat table recognises a connection that the sidecar opens from its client's address."""
+    mark = draft.spec.marks.inbound_mark
+    return has_connection_mark(mark) if _serves_guest(draft) else has_mark(mark)
+
+
+def mark_guest_replies(draft: Draft) -> None:
+    """Mark the replies of an application in a VM for local delivery. The pod would forward them to the client."""
+    if not _serves_guest(draft):
+        return
+    mark = draft.spec.marks.inbound_mark
+    reply = [Interface("in", draft.spec.interfaces.guest), TCP, has_connection_mark(mark), in_direction("REPLY")]
+    draft.add(("mangle", PREROUTING_CHAIN), "in.vm.reply", reply, set_mark(mark), GUEST_FIELD)
+
+
+def _serves_guest(draft: Draft) -> bool:
+    return preserves_source(draft.spec) and may_serve_guest(draft.spec) and not draft.facts.is_before_0_8
 
 
 def _mark_udp_replies(draft: Draft) -> None:

@@ -21,8 +21,8 @@ meshnet uses three marks, all within ``marks.mask``:
 - ``marks.inbound`` means "deliver locally". A policy rule sends packets with this mark to ``routing.table``, where
   every destination is local.
 - ``marks.connection`` remembers the connections that ``outbound.mode: tproxy`` or ``routing.replyMacs`` has selected.
-- ``marks.outbound`` identifies own-pod connections in TPROXY mode. It also identifies the connections that ``otherwise:
-  reject`` blocks.
+- ``marks.outbound`` identifies own-pod connections in TPROXY mode. As a connection mark, it identifies the inbound
+  connections that TPROXY took, and the outbound ones that ``otherwise: reject`` blocks.
 """
 
 from __future__ import annotations

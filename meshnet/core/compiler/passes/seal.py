@@ -6,7 +6,7 @@ labelled, so each one is judged and dropped on its own. All of this is in the ma
 
 A connection that is older than the rules has an entry without labels, and keeps working.
 
-If an older connection has no entry yet, ``core/reconciler/conntrack/first_seal.py`` creates one.
+If an older connection has no entry yet, ``core/reconciler/conntrack/older.py`` creates one.
 
 The seal fails closed. Its rules are in POSTROUTING, and drop the packets that a connection's client sends.
 

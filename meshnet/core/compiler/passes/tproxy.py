@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.core.compiler.common import TO_ELSEWHERE
+from meshnet.core.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, sidecar_identities
 from meshnet.core.compiler.draft import DELIVER_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
 from meshnet.core.compiler.passes.late_marks import mark_late, without_labels
 from meshnet.core.model import labels
@@ -41,7 +41,7 @@ from meshnet.core.rules.extensions.connlabel import HasLabel, SetLabel, lacks_la
 from meshnet.core.rules.extensions.connmark import has_connection_mark
 from meshnet.core.rules.extensions.conntrack import in_direction, in_state
 from meshnet.core.rules.extensions.interfaces import Interface
-from meshnet.core.rules.extensions.mark import set_mark
+from meshnet.core.rules.extensions.mark import has_mark, set_mark
 from meshnet.core.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.core.rules.extensions.sockets import HasSocket
 from meshnet.core.rules.extensions.tcp_flags import NOT_INITIAL_SYN
@@ -156,6 +156,19 @@ def _deliver_by_mark(draft: Draft, mark: Mark, captures: list[tuple[CaptureList,
         _add_same_port(draft, transport, has_connection_mark(draft.intent.marks.inbound_mark), spec, capture)
     if "out" in directions:
         _reroute(draft, [selected, ORIGINAL], origin)
+    if draft.intent.return_path is None and not draft.facts.is_before_0_8:
+        _wait_for_client(draft, origin)
+
+
+def _wait_for_client(draft: Draft, origin: str) -> None:
+    """Drop the proxy's segments of a connection that conntrack has forgotten, until the client's make a new entry.
+
+    Otherwise the client's would count as replies, and leave directly. A return path would deliver them instead.
+    """
+    not_to_application = has_mark(draft.intent.marks.inbound_mark, negated=True)
+    for suffix, _, from_sidecar in sidecar_identities(draft.spec):
+        matches = [TCP, NOT_INITIAL_SYN, in_state("NEW"), not_to_application, from_sidecar, FROM_ELSEWHERE]
+        draft.add(("mangle", OUTPUT_CHAIN), f"out.gateway.forgotten-{suffix}", matches, Drop(), origin)
 
 
 def _add_exceptions(draft: Draft, chain: tuple[TableName, str], selected: list[Match], origin: str) -> None:

@@ -194,6 +194,13 @@ def original_destination(
     return destination if all(destination) else None
 
 
+def find_entry(netlink: Netlink, family: Family, protocol: int, ends: Ends) -> Entry | None:
+    """Return the entry that has these ends in either direction, or None if the default zone has none."""
+    query = nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_ORIG | NESTED, encode_tuple(family, protocol, ends))
+    code, body = netlink.request(GET, flags=0, body=query)
+    return None if code else _parse_entry(family, body, (protocol,))
+
+
 def reply_ends(family: Family, protocol: int, ends: Ends) -> Ends | None:
     """Return the ends that the replies of a connection have, or None if it is not tracked in the default zone."""
     query = nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_ORIG | NESTED, encode_tuple(family, protocol, ends))

@@ -10,7 +10,9 @@ import struct
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from enum import IntEnum
 from itertools import islice
+from typing import NamedTuple
 
 from meshnet.core.kernel.modules import feature_error
 from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attributes
@@ -84,6 +86,50 @@ SIOCGSKNS = 0x894C
 """The ioctl that opens a socket's network namespace (linux/sockios.h)."""
 
 
+class SocketState(IntEnum):
+    """The states of a TCP socket that listens or may still send data, from net/tcp_states.h."""
+
+    ESTABLISHED = 1
+    SYN_SENT = 2
+    SYN_RECEIVED = 3
+    FIN_WAIT_1 = 4
+    FIN_WAIT_2 = 5
+    CLOSE_WAIT = 8
+    LAST_ACK = 9
+    LISTEN = 10
+    CLOSING = 11
+
+
+class TcpSocket(NamedTuple):
+    """A TCP socket, whether or not a process has it open. Each end is an address and a port."""
+
+    family: Family
+    local: tuple[int, int]
+    peer: tuple[int, int]
+    state: SocketState
+    is_transparent: bool = False
+
+    @property
+    def port(self) -> int:
+        return self.local[1]
+
+
+def read_tcp_sockets() -> list[TcpSocket]:
+    """Return the current namespace's TCP sockets, including those that wait to be accepted or were closed."""
+    states = {state.value: state for state in SocketState}
+    with Netlink(SOCK_DIAG, "sockets") as netlink:
+        messages = list(_dump_transport(netlink, "tcp", sum(1 << number for number in states), once=True))
+    tcp_sockets = []
+    for transport, family, body in messages:
+        _, sock = _parse_socket(transport, family, body)
+        number, peer_port, padded_peer = PEER.unpack_from(body)
+        local = (sock.address or 0, sock.port)
+        peer = (_parse_address(family, padded_peer)[1], peer_port)
+        if number in states:  # it may have closed during the dump
+            tcp_sockets.append(TcpSocket(sock.family, local, peer, states[number], sock.transparent))
+    return tcp_sockets
+
+
 def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
     """Return a namespace's listening TCP and unconnected UDP sockets with their owners, sorted by port.
 
@@ -104,17 +150,24 @@ def _dump(
 ) -> list[tuple[Transport, Family, bytes]]:
     """Return the inet_diag_msg of each socket in one of ``states``, or by default of each listener."""
     messages: list[tuple[Transport, Family, bytes]] = []
-    families: tuple[Family, ...] = (4, 6)
     with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
-        for transport, (protocol, listening) in TRANSPORTS.items():
-            for family in families:
-                request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states or listening)
-                try:
-                    bodies = netlink.dump(BY_FAMILY, request, repeat_until_stable=not once)
-                except FileNotFoundError as error:  # the kernel has no handler for this family or protocol
-                    raise feature_error(SOCKET_LISTS, f"the kernel cannot list {transport.upper()} sockets") from error
-                messages += [(transport, family, body) for body in bodies]
+        for transport, (_, listening) in TRANSPORTS.items():
+            messages += _dump_transport(netlink, transport, states or listening, once=once)
     return messages
+
+
+def _dump_transport(
+    netlink: Netlink, transport: Transport, states: int, *, once: bool
+) -> Iterator[tuple[Transport, Family, bytes]]:
+    protocol, _ = TRANSPORTS[transport]
+    families: tuple[Family, ...] = (4, 6)
+    for family in families:
+        request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states)
+        try:
+            bodies = netlink.dump(BY_FAMILY, request, repeat_until_stable=not once)
+        except FileNotFoundError as error:  # the kernel has no handler for this family or protocol
+            raise feature_error(SOCKET_LISTS, f"the kernel cannot list {transport.upper()} sockets") from error
+        yield from ((transport, family, body) for body in bodies)
 
 
 def read_listeners(namespace: Namespace) -> dict[int, ListeningSocket]:

@@ -46,6 +46,7 @@ ANY_NAT = 0x30  # IPS_NAT_MASK
 SYN_SENT = 1  # TCP_CONNTRACK_SYN_SENT
 JUDGE_CHAINS = ("_judge_in", "_judge_out", "_missed_in", "_missed_out")
 SELECT_RULES = "mangle.select"
+INBOUND_TAG_RULE = "mangle.in.tproxy.tag"
 UDP_DELIVERY_RULES = "mangle.in.gateway.deliver-udp"
 DRAINED = "drained"
 """Stands for the table in the id of a rule that replaces a redirect during a drain. The step is the redirect's ports,
@@ -114,6 +115,7 @@ def stranded_tcp_entries(
         return []
     has_nat = any(isinstance(rule.target, Translate) for rule in parsed_rules(new_plan, "nat"))
     marked = ConnectionMatcher(frozenset(), frozenset(filter(None, abandoned)))
+    tagged = _inbound_tags(old_plan)
     labelled = _abandoned_ports(old_plan, new_plan, IPPROTO_TCP)
     still_routes = labels.label_bits(labels.TPROXY) in _routed_labels(new_plan)
 
@@ -121,9 +123,10 @@ def stranded_tcp_entries(
         is_waiting = entry.tcp_state == SYN_SENT
         if labelled.matches_mark(entry):  # its labels would keep it from another port too
             return is_waiting or not (entry.open and still_routes)
-        # Without a mark, the proxy's connections look like any other, so only unanswered ones are judged again.
-        is_unmarked = None in abandoned and is_waiting and not entry.mark & MARK_MASK
-        return has_nat and (marked.matches_mark(entry) or is_unmarked)
+        # An answered inbound connection reaches its socket without TPROXY, so only unanswered ones are judged again.
+        may_be_inbound = not entry.mark & MARK_MASK or tagged.matches_mark(entry)
+        is_waiting_inbound = None in abandoned and is_waiting and may_be_inbound
+        return has_nat and (marked.matches_mark(entry) or is_waiting_inbound)
 
     untranslated = (
         entry for entry in list_connections() if entry.protocol == IPPROTO_TCP and not entry.status & ANY_NAT
@@ -131,10 +134,19 @@ def stranded_tcp_entries(
     return list(filter(is_stranded, untranslated))
 
 
+def _inbound_tags(plan: Plan) -> ConnectionMatcher:
+    """Return the connection mark that a pod's inbound TPROXY sets."""
+    targets = (rule.target for rule in parsed_rules(plan, "mangle") if rule.id == INBOUND_TAG_RULE)
+    marks = ((target.number, target.mask) for target in targets if isinstance(target, SetConnectionMark))
+    return ConnectionMatcher(frozenset(), frozenset(marks))
+
+
 def _tcp_tproxy_marks(plan: Plan) -> set[tuple[int, int] | None]:
     """Return each (connection mark, mask) that TPROXY serves for TCP. None stands for a rule that tests no mark."""
     marks: set[tuple[int, int] | None] = set()
     for rule in _tproxy_rules(plan, IPPROTO_TCP):
+        if rule.id.has_pass("early"):  # a shortcut, which no connection depends on
+            continue
         if tested := _tested_marks(rule):
             marks.update(tested)
         elif not _required_labels(rule):
@@ -291,7 +303,7 @@ def _diverts_or_rejects(rule: Rule) -> bool:
         return not any(isinstance(match, HasConnectionMark | HasLabel) for match in rule.matches)
     selects = isinstance(rule.target, SetConnectionMark) and rule.id.is_within(SELECT_RULES)
     judges = isinstance(rule.target, Jump) and rule.target.chain.lower().endswith(JUDGE_CHAINS)
-    return selects or judges or isinstance(rule.target, Reject)
+    return selects or judges or rule.id == INBOUND_TAG_RULE or isinstance(rule.target, Reject)
 
 
 def _drained_comment(rule: Rule) -> str:

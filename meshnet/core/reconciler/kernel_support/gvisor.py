@@ -29,7 +29,9 @@ def render_for_gvisor(program: Program, backend: str, *, traced: bool) -> Plan:
         replace(chain, rules=tuple(simple for rule in chain.rules for simple in _simple_rules(rule)))
         for chain in program.chains
     )
-    plan = render(replace(program, chains=chains), backend, traced=traced, sets=False)
+    # Its conntrack has no netlink interface and no sysctls.
+    simple_program = replace(program, chains=chains, keeps_older=False, keeps_half_closed=False)
+    plan = render(simple_program, backend, traced=traced, sets=False)
     # gVisor has no routing table for the route that marks an address as meshnet's.
     markers = {Route(entry.address, entry.table) for entry in program.loopback_addresses}
     routing = tuple(entry for entry in plan.routing if entry not in markers)

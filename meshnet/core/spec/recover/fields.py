@@ -16,6 +16,7 @@ from meshnet.core.model.routing import PolicyRule, Route, is_early_demux_marker
 from meshnet.core.model.spec import (
     ALL,
     Dns,
+    Enrol,
     Groups,
     IdRange,
     Inbound,
@@ -77,10 +78,19 @@ def recover_spec(rule_sets: Sequence[RuleSet], network: NetworkConfig) -> Spec |
         marks=_marks(rules),
         routing=Routing(table),
         drop_invalid=bool(rules.select("*.in.guard.invalid", "*.in.invalid*")),
-        enrol="new-connections" if is_istio or rules.select("*.mid-stream") else "any-segment",
+        enrol=_enrol(rules),
         nftables=_nftables(rules),
     )
     return validate(spec)
+
+
+def _enrol(rules: Selection) -> Enrol:
+    """Only inbound TPROXY and sealed captures have rules for older connections. Other rules fit either value."""
+    has_sealed_captures = rules.select("*.out.capture.enter") and rules.select("*.seal.*")
+    would_exempt = rules.select("*.in.tproxy.capture") or has_sealed_captures
+    if would_exempt and not rules.select("*.mid-stream"):
+        return "any-segment"
+    return "new-connections"
 
 
 def _identify(rule_sets: Iterable[RuleSet]) -> tuple[PodRule, ...]:
@@ -289,7 +299,7 @@ def _passthrough(rules: Selection) -> Passthrough:
 
 def _marks(rules: Selection) -> Marks:
     carriers = {
-        "inbound": rules.select("*.in.tproxy", "*.in.tproxy.[cm]*", "*source.*", "*.divert.*", "*.udp.[cr]*"),
+        "inbound": rules.select("*.in.tproxy", "*.in.tproxy.[cm]a*", "*source.*", "*.divert.*", "*.udp.[cr]*"),
         "outbound": rules.select(
             "*.own-pod.[ugs]id*", "*.tproxy.loopback", "*.guard.itself", "*.clash.mark", "*.otherwise.*"
         ),
@@ -319,7 +329,7 @@ def _mark_values(rules: Selection) -> Iterator[tuple[int, int]]:
             yield part.numbers[0], part.mask
         elif isinstance(part, SetMark | SetConnectionMark):
             yield part.number, part.mask
-        elif isinstance(part, Tproxy) and part.mask:
+        elif isinstance(part, Tproxy) and part.mark:
             yield part.mark, part.mask
 
 

@@ -119,8 +119,7 @@ def test_a_kill_switch_judges_what_another_spec_proxies(action, rule_id):
 @pytest.mark.parametrize(("guest", "excluded"), [("tap0", "tap+"), ("tap+", "tap0")])
 def test_istios_proxy_gets_new_connections_from_an_excluded_guest(guest, excluded):
     pod = program(f"{ISTIO_PROXY}\ninterfaces: {{guest: [{guest}], exclude: [{excluded}]}}", IPV4)
-    skip_open, intercept, *_ = ids(pod, "nat", PREROUTING_CHAIN)
-    assert skip_open.endswith("-open")
+    intercept, *_ = ids(pod, "nat", PREROUTING_CHAIN)
     assert intercept.endswith("-first")
 
 

@@ -80,7 +80,6 @@ def test_rule_order_in_nat_output_with_redirect():
     compiled = program(FULL_SPEC.replace("MODE", "redirect"))
     assert ids(compiled, "nat", "MESHNET_OUT") == [
         "out.guard.eth9",
-        "out.guard.mid-stream",
         "out.passthrough.bypass",
         "out.original-source.done",
         "out.exclude.ports",
@@ -106,6 +105,7 @@ def test_rule_order_in_mangle_with_tproxy():
         "out.guard.eth9",
         "out.passthrough.bypass",
         "out.original-source.save",
+        "out.vm.request",
         "out.original-source.done",
         "out.original-source.restore",
         "out.own-pod.enter",
@@ -117,11 +117,14 @@ def test_rule_order_in_mangle_with_tproxy():
         *(f"self.own-pod.{identity}" for identity in IDENTITIES),
     ]
     assert ids(compiled, "mangle", "MESHNET_PRE") == [
+        "in.vm.reply",
         "in.guard.eth9",
         "in.guard.invalid",
         "in.guest.tap0-done",
         "in.tproxy.loopback",
+        "in.early.capture",
         "in.tproxy.reply",
+        "in.vm.client",
         "in.clash.unanswered",
         "in.tproxy.translated",
         "in.tproxy.enter",

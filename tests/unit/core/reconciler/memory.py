@@ -33,6 +33,8 @@ class MemoryHost(KernelAccess):
         self.started_steps: list[Step] = []
         self.deleted_connections: list[Entry] = []
         self.conntrack_entries: tuple[Entry, ...] = ()
+        self.is_in_use = False
+        self.keeps_half_closed = False
         self.fail_at: set[int] = set()
         self.error: BaseException = ToolError("injected failure")
 
@@ -44,6 +46,12 @@ class MemoryHost(KernelAccess):
 
     def connections(self) -> tuple[Entry, ...]:
         return self.conntrack_entries
+
+    def may_have_connections(self) -> bool:
+        return self.is_in_use
+
+    def keep_half_closed(self, *, on: bool) -> None:
+        self.keeps_half_closed = on
 
     def delete_connections(self, stale: Iterable[Entry]) -> None:
         self.deleted_connections += stale

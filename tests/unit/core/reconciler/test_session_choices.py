@@ -20,7 +20,7 @@ from meshnet.core.model.routing import Route, early_demux_marker
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler import requirements
 from meshnet.core.reconciler import session as module
-from meshnet.core.reconciler.conntrack import first_seal
+from meshnet.core.reconciler.conntrack import older
 from meshnet.core.reconciler.kernel_support import early_demux, fallback
 from meshnet.core.reconciler.session import NO_IPV6_ROUTES, Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
@@ -133,7 +133,7 @@ def test_only_the_automatic_choice_falls_back_to_another_backend(machine, monkey
 
 
 def test_a_kernel_that_cannot_log_still_rejects(machine, monkeypatch):
-    monkeypatch.setattr(first_seal, "keep_open_connections", lambda *_, **__: False)
+    monkeypatch.setattr(older, "keep_open_connections", lambda *_, **__: False)
     machine.facts = replace(machine.facts, log_groups=(own_group(FIREWALL.name),))
     machine.kernels[LEGACY] = LimitedHost("NFLOG")
     with open_session() as session:

@@ -26,8 +26,9 @@ def traits(compiled, backend):
     plan = render(compiled, backend)
     observed = replace(plan, traits=None)
     assert (observed, hash(observed)) == (plan, hash(plan))
-    assert read_traits(observed) == plan.traits
-    return plan.traits
+    from_rules = replace(plan.traits, keeps_older=False, keeps_half_closed=False)
+    assert read_traits(observed) == from_rules
+    return from_rules
 
 
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])

@@ -36,6 +36,7 @@ def test_invalid_packets_are_dropped_only_on_request():
     assert (actual.matches, actual.target) == ((in_state("INVALID"),), Drop())
 
 
-def test_mid_stream_segments_are_excluded_first():
-    names = ids(program(""), "nat", "MESHNET_OUT")
-    assert names[0] == "out.guard.mid-stream"
+def test_older_connections_get_entries_instead_of_a_nat_rule():
+    sparing, taking = program(""), program("enrol: any-segment\n")
+    assert ids(sparing, "nat", "MESHNET_OUT") == ids(taking, "nat", "MESHNET_OUT")
+    assert (sparing.keeps_older, taking.keeps_older) == (True, False)

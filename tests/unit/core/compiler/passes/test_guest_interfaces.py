@@ -11,7 +11,9 @@ GUEST = "interfaces: {guest: [tap0]}\n"
 
 
 def test_guest_traffic_is_treated_as_outbound():
-    assert set(added_rule_ids("", GUEST)) == {
+    inbound = "inbound: {originalSource: false}\n"
+    assert set(added_rule_ids(inbound, inbound + GUEST)) == {
+        "mangle.in.vm.client",
         "mangle.in.guest.tap0-done",
         "nat.guest.capture.all",
         "nat.in.guest.tap0",

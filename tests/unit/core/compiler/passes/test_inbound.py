@@ -31,12 +31,14 @@ def test_tproxy_uses_the_mangle_table():
         "in.tproxy.established",
         "in.tproxy.mid-stream",
         "in.clash.enter",
+        "in.clash.forgotten",
+        "in.tproxy.tag",
         "in.tproxy.capture",
     ]
     assert rules(compiled, "mangle", "MESHNET_INBOUND")[-1].target == tproxy_to(15006, Mark(0x539, 0xFFF))
     assert ids(compiled, "mangle", "MESHNET_DIVERT") == ["in.tproxy.mark", "in.tproxy.accept"]
     assert not rules(compiled, "nat", "MESHNET_INBOUND")
-    assert ids(compiled, "nat", "MESHNET_PRE") == ["in.guard.mid-stream", "in.clash.closed", "in.clash.open"]
+    assert ids(compiled, "nat", "MESHNET_PRE") == ["in.clash.closed", "in.clash.open"]
 
 
 def test_only_listed_ports_are_intercepted():

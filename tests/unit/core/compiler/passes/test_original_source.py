@@ -16,12 +16,12 @@ def test_rules_in_both_modes(mode):
     inbound = f"inbound: {{mode: {mode}, originalSource: %s}}\n"
     added = added_rule_ids(inbound % "false", inbound % "true")
     assert "raw.out.clash.zone-tcp" in added
-    assert [name for name in added if ".out." in name and "clash" not in name] == [
+    assert {name for name in added if ".out." in name and "clash" not in name and "early" not in name} == {
         "mangle.out.original-source.save",
         "mangle.out.original-source.done",
         "mangle.out.original-source.restore",
         "nat.out.original-source.done",
-    ]
+    }
 
 
 def test_only_replies_get_the_mark_back():
