@@ -14,11 +14,14 @@ import signal
 import socket
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 PORTS = {"http": 8080, "tcp": 9000, "tcp-greeting": 9001, "http-other": 9003}
 LOCALHOST_PORT = 9002
 TIMEOUT_SECONDS = 4
+LATE_SECONDS = 70
+"""Longer than conntrack remembers a half-closed connection by default."""
 
 
 def answer(sock, client, port):
@@ -26,6 +29,8 @@ def answer(sock, client, port):
         if port == PORTS["tcp-greeting"]:
             sock.sendall(client)
         while request := sock.recv(65536):
+            if request.startswith(b"late"):
+                time.sleep(LATE_SECONDS)
             if not request.startswith(b"GET "):
                 sock.sendall(client)
                 continue
@@ -53,6 +58,14 @@ def exchange(sock, text):
     return sock.recv(999).decode(errors="replace") or "closed"
 
 
+def wait_half_closed(sock):
+    sock.sendall(b"late: who am I, server?\n")
+    time.sleep(2)  # Envoy drops a connection that ends while its listener filters still inspect it
+    sock.shutdown(socket.SHUT_WR)
+    sock.settimeout(LATE_SECONDS + 20)
+    return sock.recv(999).decode() or "closed"
+
+
 def fetch(sock, host):
     sock.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
     with sock.makefile("rb") as stream:
@@ -67,6 +80,8 @@ def ask(protocol, host, port, text=""):
     """Return the answer, an HTTP error's status, or how the connection failed. For HTTP, ``text`` is the Host."""
     try:
         with socket.create_connection((host, port), TIMEOUT_SECONDS) as sock:
+            if protocol == "half-close":
+                return wait_half_closed(sock)
             if protocol.startswith("http"):
                 return fetch(sock, text or f"{host}:{port}")
             return exchange(sock, "" if protocol == "tcp-greeting" else f"{text}who am I, server?\n")
