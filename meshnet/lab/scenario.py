@@ -45,6 +45,7 @@ Action = Literal[
     "restart-service",
     "clash",
     "redis-ping",
+    "half-close",
 ]
 Transport = Literal["tcp", "udp"]
 ClientTls = Literal["none", "anonymous", "certificate"]

@@ -1,4 +1,4 @@
-"""The lab's port clash and Redis scenarios, on one backend. `meshnet lab run --all` covers the others."""
+"""The lab's scenarios of lost connections and of Redis, on one backend. `lab run --all` covers the others."""
 
 import pytest
 
@@ -23,6 +23,12 @@ def test_the_port_clash_and_its_fix():
     assert [arrow["interface"] for arrow in syns[:3]] == ["eth0", "lo", "eth0"]
     assert syns[1]["text"] == syns[2]["text"]  # the client really used the sidecar's address and port
     assert not any(arrow["problem"] for arrow in fixed["arrows"])
+
+
+@pytest.mark.parametrize("scenario", ["syn-cookies", "half-close"])
+def test_istios_rules_have_a_bug_that_meshnets_lack(scenario):
+    broken = run_once(scenario, "Istio's rules nft ipv4")
+    assert broken["measured"] != run_once(scenario, "tproxy nft ipv4")["measured"]
 
 
 @pytest.mark.needs("redis-server")

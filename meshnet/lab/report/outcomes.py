@@ -18,7 +18,7 @@ from meshnet.lab.testbed.topology import ADDRESSES, address_name
 Rating = Literal["good", "bad", "neutral"]
 NO_PREDICTION = "-"
 NOT_MEASURED = "not measured"
-FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
+FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "lost", "garbage", "no quorum", NOT_MEASURED)
 PATHS = {
     "direct": "not intercepted",
     "inbound": "via the inbound proxy",

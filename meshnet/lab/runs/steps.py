@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
+from meshnet.core.kernel import close_wait, links
 from meshnet.core.kernel.process.run import run
 from meshnet.core.model.errors import UsageError, describe_error
 from meshnet.lab.diagram import packets
@@ -157,6 +158,22 @@ def _clash(testbed: Testbed, step: Step) -> str:
         ) from None
 
 
+def _half_close(testbed: Testbed, step: Step) -> str:
+    """Send a request and a FIN, and wait for a late answer. For the pod's conntrack, a second stands for a minute."""
+    pod = testbed.topology.pod
+    seconds = int(links.read_sysctl(pod, close_wait.NAME))
+    links.write_sysctl(pod, close_wait.NAME, max(seconds // 60, 1))
+    try:
+        with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot) as connection:
+            if failure := connection.connect():
+                return failure
+            outcome = connection.request("/late", half_close=True)
+    finally:
+        links.write_sysctl(pod, close_wait.NAME, seconds)
+    # Which of the two the client gets depends on where the stray answer ends up.
+    return "lost" if outcome in ("reset", "timeout") else outcome
+
+
 def _ping_redis(testbed: Testbed, step: Step) -> str:
     return redis.ping(_step_endpoints(testbed, step))
 
@@ -298,4 +315,5 @@ ACTIONS: dict[str, Callable[[Testbed, Step], str]] = {
     "restart-service": _restart_service,
     "clash": _clash,
     "redis-ping": _ping_redis,
+    "half-close": _half_close,
 }

@@ -3,7 +3,7 @@
 Run as ``python -m meshnet.lab.testbed.application '{"port": 80, "uid": 1000}'``. It prints ``ready`` once it is
 listening. ``GET /peer`` returns the client's address and ``GET /port`` its port. Any other path returns ``{"peer": …,
 "peer_port": …, "local": "address:port"}``. With ``udp_hosts``, it also answers each datagram to those addresses with
-the sender's address. ``ports`` lists several ports in place of ``port``.
+the sender's address. ``ports`` lists several ports in place of ``port``. ``GET /late`` is a slow ``/peer``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import json
 import socket
 import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from meshnet.core.model.errors import EXIT_FAILED, describe_error
@@ -20,6 +21,7 @@ from meshnet.proxy.listener import create_listener
 from meshnet.proxy.original_destination import endpoint_from_sockaddr
 from meshnet.proxy.runtime.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges, limit_capabilities
 
+LATE_SECONDS = 1.5
 WILDCARD_HOSTS = ("", "")
 DEFAULT_CONFIG = {"port": 80, "uid": None, "gid": None, "families": (4, 6), "hosts": WILDCARD_HOSTS, "udp_hosts": ()}
 """A ``uid`` or ``gid`` of None is left unchanged. ``hosts`` has one bind address per family, where "" means all."""
@@ -34,8 +36,10 @@ class Handler(BaseHTTPRequestHandler):
         peer = endpoint_from_sockaddr(self.client_address)
         local = endpoint_from_sockaddr(self.connection.getsockname())
         addresses = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
-        bodies_by_path = {"/peer": peer.host, "/port": str(peer.port)}
+        bodies_by_path = {"/peer": peer.host, "/late": peer.host, "/port": str(peer.port)}
         body = bodies_by_path.get(self.path, json.dumps(addresses)).encode()
+        if self.path == "/late":
+            time.sleep(LATE_SECONDS)
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

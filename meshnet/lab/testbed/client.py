@@ -73,11 +73,11 @@ class HttpConnection:
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return failure_outcome(code) if code else self._tls_handshake()
 
-    def request(self, path: str = "/peer", *, close: bool = False) -> str:
+    def request(self, path: str = "/peer", *, close: bool = False, half_close: bool = False) -> str:
         """Send a GET request and return the response body, or a failure outcome.
 
         ``/peer`` returns the client address that the application sees, and ``/port`` the client port. With
-        ``close=True``, the server closes the connection afterwards.
+        ``close=True``, the server closes the connection afterwards. ``half_close`` sends a FIN after the request.
         """
         connection_header = "close" if close else "keep-alive"
         host = self.endpoints.host if self.endpoints.family == 4 else f"[{self.endpoints.host}]"
@@ -86,6 +86,8 @@ class HttpConnection:
             self._socket.sendall(
                 f"GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: {connection_header}\r\n\r\n".encode()
             )
+            if half_close:
+                self._socket.shutdown(socket.SHUT_WR)
             body = self._read_response()
             if close and self.endpoints.source_port and body != "timeout":
                 # Whoever closes first keeps the port in TIME_WAIT, and the next request needs it.
