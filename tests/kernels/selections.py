@@ -25,6 +25,7 @@ FEATURES = f"""
     check_commands::test_run_confines_its_command[as-booted]
     check_commands::test_unwrap[as-booted]
     check_commands::test_watch_turns_early_demux_off_again[as-booted-host]
+    check_conntrack
     check_modules::test_cgroups_work_on_every_kernel
     check_modules::test_commands_name_the_module[inet_diag]
     check_modules::test_up_works_without_the_packet_log[nftables-nft_log]
@@ -38,6 +39,10 @@ FEATURES = f"""
     netns/core/test_extensions
     netns/hosts/test_localhost_replies
     netns/pods/test_meaning::test_application_and_sidecar_query_dns_from_the_same_port
+    netns/pods/test_habits
+    netns/pods/test_older_connections
+    netns/pods/test_sysctls
+    netns/pods/test_virtual_machine
     netns/core/test_new_links
     netns/proxy/test_one_policy
     netns/pods/test_port_clash::test_port_of_a_closed_connection
@@ -83,6 +88,6 @@ SELECTIONS: dict[str, tuple[str, ...]] = {
     "features": (*QUICK, *_paths(FEATURES)),
     "commands": _paths(COMMANDS),
     "no-ipv6": ("-k", "not ipv6-off", *_paths("check_commands check_lab")),
-    "all": ("-m", "not long", *_paths("check_modules check_commands"), "tests/netns"),
+    "all": ("-m", "not long", *_paths("check_modules check_commands check_conntrack"), "tests/netns"),
 }
 """Arguments for pytest. A slow test runs there only if it has the mark ``on_guests``."""

@@ -107,7 +107,7 @@ RULE_FEATURES = (
 )
 
 SOCKET_LISTS = CommandFeature(
-    "listing sockets", "inet_diag tcp_diag udp_diag", "`status`, `doctor`, `verify`, and the warnings of `apply`"
+    "listing sockets", "inet_diag tcp_diag udp_diag", "`status`, `doctor`, `verify`, and `apply` beside open sockets"
 )
 CONNECTION_LISTS = CommandFeature(
     "listing connections", "nf_conntrack_netlink", "`doctor`, `remove --drain`, and changes that affect open flows"
@@ -116,7 +116,8 @@ VETH = CommandFeature("veth pairs", "veth", "`verify`, `run`, `demo` and `lab`")
 BRIDGES = CommandFeature("bridges", "bridge", "`lab`")
 INGRESS = CommandFeature("probing an interface in use", "sch_ingress cls_u32 act_mirred", "`verify`")
 TRACING = CommandFeature("tracing", "nf_tables nfnetlink_log", "`trace` and `verify`")
-COMMAND_FEATURES = (SOCKET_LISTS, CONNECTION_LISTS, VETH, BRIDGES, INGRESS, TRACING)
+TIMEOUTS = CommandFeature("conntrack's timeouts", "nfnetlink_cttimeout", "`meshnet-init`, for half-closed connections")
+COMMAND_FEATURES = (SOCKET_LISTS, CONNECTION_LISTS, TIMEOUTS, VETH, BRIDGES, INGRESS, TRACING)
 
 
 def format_version(version: Version) -> str:

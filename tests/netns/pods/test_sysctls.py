@@ -33,9 +33,6 @@ SETTINGS = {
     "harmless": HARMLESS,
     "together": f"{HARMLESS} {VALID_MARK} {FWMARK_ACCEPT}",
 }
-AS_INIT_CONTAINER = (
-    'mount --bind -o ro /proc/sys /proc/sys && exec setpriv --bounding-set -all,+net_admin,+net_raw "$@"'
-)
 
 
 def with_apply(pod, text, _folder=None):
@@ -43,8 +40,7 @@ def with_apply(pod, text, _folder=None):
 
 
 def with_init(pod, text, _folder=None, arguments=()):
-    prefix = ("ip", "netns", "exec", pod.name, "sh", "-c", AS_INIT_CONTAINER, "sh")
-    result = commands.meshnet_init(*arguments, prefix=prefix, env={"MESHNET_SPEC": HEAD + text})
+    result = commands.init_container(pod.name, *arguments, env={"MESHNET_SPEC": HEAD + text})
     assert result.code == 0, result.err
     return result.err
 

@@ -77,5 +77,11 @@ def meshnet_init(*arguments: str, prefix: tuple[str, ...] = (), env: dict[str, s
     return _run((*prefix, *MESHNET_INIT, *arguments), {"PATH": os.environ["PATH"], **(env or {})})
 
 
+def init_container(netns: str, *arguments: str, env: dict[str, str] | None = None) -> CliResult:
+    """Run ``meshnet-init`` as Istio does: with two capabilities and a read-only /proc/sys."""
+    script = 'mount --bind -o ro /proc/sys /proc/sys && exec setpriv --bounding-set -all,+net_admin,+net_raw "$@"'
+    return meshnet_init(*arguments, prefix=("ip", "netns", "exec", netns, "sh", "-c", script, "sh"), env=env)
+
+
 def _run(argv: tuple[str, ...], environment: dict[str, str], text: str = "") -> CliResult:
     return CliResult(run_command(argv, input=text, cwd=ROOT, env=environment))

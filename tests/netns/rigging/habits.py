@@ -41,8 +41,8 @@ _server_ports = itertools.cycle(range(8000, 15000))
 
 
 def sysctl(namespace, name, value=None):
-    """Return a sysctl, after setting it if there is a value."""
-    with namespace.entered(), open(f"/proc/sys/{name}", "r+") as file:
+    """Set a sysctl to the value, or without one return the sysctl."""
+    with namespace.entered(), open(f"/proc/sys/{name}", "r" if value is None else "w") as file:
         if value is None:
             return file.read().strip()
         return file.write(f"{value}\n")
