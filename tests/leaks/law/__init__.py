@@ -16,7 +16,8 @@ and a control without meshnet checks the test's model of the routes and the fire
 - Fault: A command failed, or printed a traceback.
 
 The host's own resolver may get the lookups of allowed names even if the sender can't reach it. A new field of a `Host`
-fails a test until `tests/leaks/law/specs.py` draws it. `make test-slow` plays four rounds.
+fails a test until `tests/leaks/law/specs.py` draws it. `make test-slow` plays four rounds. To keep a round that has
+found a fault, replay it with `--save tests/leaks/law/regressions/NAME.yaml`.
 
     make test-leaks LAW='--seed 1 --backend nftables --replay 7'    # prints the round's specs and meshnet's output
     make test-leaks LAW='--checkout ../meshnet-0.4.0 --count 1000'

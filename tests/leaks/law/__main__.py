@@ -10,6 +10,7 @@ from pathlib import Path
 from tests.leaks.commands import THIS_CHECKOUT
 from tests.leaks.law.rounds import ATTEMPTS, CHECKS, draw, play
 from tests.leaks.law.site import additions_of
+from tests.leaks.law.stored import dump_round
 from tests.leaks.programs import working_iptables
 from tests.leaks.report import FAULT, LEAK, LOSS
 from tests.netns.rigging.sites import BACKENDS
@@ -28,6 +29,7 @@ def parse_arguments():
     )
     parser.add_argument("--checkout", type=Path, default=THIS_CHECKOUT, help="test the meshnet in this folder")
     parser.add_argument("--replay", type=int, metavar="ROUND", help="play one round, and print its specs and output")
+    parser.add_argument("--save", type=Path, metavar="FILE", help="with --replay, store the round as a regression")
     parser.add_argument("--patience", type=float, default=10, help="seconds until an attempt is lost (default: 10)")
     options = parser.parse_args()
     options.checkout = options.checkout.resolve()
@@ -50,6 +52,8 @@ def working_backends():
 def replay(options):
     round_ = draw(options.seed, options.backend[0], options.replay, additions_of(options.checkout))
     print(round_, flush=True)
+    if options.save:
+        options.save.write_text(dump_round(round_))
     result = play(round_, options.patience, options.checkout)
     print("", result.output, *map(": ".join, result.findings), f"{len(result.findings)} findings", sep="\n")
     return int(bool(result.findings))

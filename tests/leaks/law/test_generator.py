@@ -8,7 +8,9 @@ import pytest
 from meshnet.core.model.captures import Action
 from meshnet.core.spec.host_fields import HOST
 from meshnet.core.spec.shapes import Section, SectionList, SectionMap
+from tests.leaks.law.rounds import draw
 from tests.leaks.law.specs import Generator
+from tests.leaks.law.stored import dump_round, load_round
 from tests.leaks.law.world import SENDERS
 
 
@@ -40,3 +42,8 @@ def test_every_field_and_action_is_drawn(specs):
 
 def test_a_missing_field_is_noticed(specs):
     assert list(missing_fields(HOST, [spec for spec in specs if "hairpin" not in str(spec)])) == [".rules.hairpin"]
+
+
+def test_a_stored_round_is_the_drawn_one():
+    round_ = draw(1, "nftables", 1)
+    assert load_round(dump_round(round_)) == round_

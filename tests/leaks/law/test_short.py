@@ -6,6 +6,7 @@ from tests.leaks.commands import THIS_CHECKOUT
 from tests.leaks.law.rounds import draw, play
 from tests.leaks.law.site import PolicySite, additions_of
 from tests.leaks.law.specs import ADDITIONS, HEADER
+from tests.leaks.law.stored import REGRESSIONS, load_round
 from tests.leaks.law.surroundings import Surroundings
 from tests.leaks.report import LEAK, LOSS
 from tests.netns.rigging.sites import BACKENDS
@@ -25,26 +26,9 @@ def test_a_restriction_opens_nothing(backend, number):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "drawn",
-    [
-        pytest.param((1002, "iptables-nft", 3), id="a cgroup rule that nft lists without its path"),
-        pytest.param((1005, "iptables-legacy", 3), id="a VPN for one family, and a resolver outside it"),
-        pytest.param((1105, "nftables", 3), id="a route that exempts the address of a name"),
-        pytest.param((1132, "libiptc", 1), id="a rejection and a drop in chains of equal priority"),
-        pytest.param((1134, "libiptc", 1), id="a client's last resolver is closed to the proxy"),
-        pytest.param((1108, "nftables", 0), id="a name that is rejected on port 53, after a rule for a VPN"),
-        pytest.param((1402, "nftables", 4), id="a connection to a resolver that is older than the VPN"),
-        pytest.param((1412, "iptables-nft", 2), id="a passed rule behind Tailscale's rule against spoofing"),
-        pytest.param((1412, "libiptc", 4), id="a name that is rejected outside a VPN"),
-        pytest.param((1446, "iptables-legacy", 2), id="a name with a direct port, and an upstream outside the VPN"),
-        pytest.param((1447, "iptables-legacy", 1), id="a name with only UDP, for an upstream without UDP"),
-        pytest.param((1455, "iptables-legacy", 3), id="a rejected real address, and another spec's upstream"),
-        pytest.param((1526, "nftables", 0), id="a confined family, and an upstream in the exempt one"),
-    ],
-)
-def test_rare_combinations(drawn):
-    assert not play(draw(*drawn), PATIENCE_SECONDS).findings
+@pytest.mark.parametrize("path", sorted(REGRESSIONS.glob("*.yaml")), ids=lambda path: path.stem)
+def test_rare_combinations(path):
+    assert not play(load_round(path.read_text()), PATIENCE_SECONDS).findings
 
 
 def test_the_long_form_leaves_out_no_field():
