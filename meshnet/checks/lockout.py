@@ -60,7 +60,7 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
     spec = combined.interception
     proxies = {listener for listener in combined.listeners if spec and _belongs_to_proxy(spec, listener)}
     # Clients reach meshnet's own proxy only through its redirects, which a rule for this host's ports doesn't stop.
-    own_ports = {capture.port for _, capture in combined.captures() if capture.is_own_proxy}
+    own_ports = {port for proxy in combined.policy.proxies.values() for port in proxy.ports()}
     services = [listener for listener in combined.listeners - proxies if listener.port not in own_ports]
     services.sort(key=lambda listener: (listener.transport, listener.port))
     addresses = [own for own in combined.addresses or FUTURE_ADDRESSES if own.family in combined.intent.families]

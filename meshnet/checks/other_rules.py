@@ -88,7 +88,7 @@ def forget_reading(combined: CombinedSpecs) -> None:
 def leftover_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Yield a warning for each rule that intercepts beside a new Host, such as one from an old script."""
     session = combined.session
-    ports = {capture.port for _, capture in combined.captures(only_new=True) if capture.is_proxied}
+    ports = {port for _, capture in combined.captures(only_new=True) if capture.is_proxied for port in capture.ports}
     if not (combined.new_hosts and ports and _reading(combined).has_foreign(INTERCEPTS)):
         return
     from meshnet.diagnosis.conversations.system import System

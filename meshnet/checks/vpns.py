@@ -52,8 +52,8 @@ def exit_node_warnings(combined: CombinedSpecs) -> Iterator[str]:
         if not spec.uses_own_proxy:
             continue
         links = [link.name for link in read_interfaces() if link.name.startswith(TAILSCALE_PREFIX)]
-        regions = combined.policy.proxies[spec.name].regions()
-        if any(group.uses_names and _selects_peers(selector, links) for selector, group in regions):
+        groups = (group for group in combined.policy.proxies[spec.name].groups() if group.uses_names)
+        if any(_selects_peers(selector, links) for group in groups for selector in group.selectors):
             yield (
                 f"if this host is a Tailscale exit node, tailscaled looks up its clients' names past {spec.name}. "
                 "Every name then reaches the resolver (a DNS leak), denied names stay reachable, and allowed names "

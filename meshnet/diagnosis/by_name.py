@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from meshnet.core.compiler.intent.policy import Policy
-from meshnet.core.compiler.meaning import selects
 from meshnet.core.compiler.pipeline import compile_policy
 from meshnet.core.model.cidr import Cidr, parse_address
 from meshnet.core.model.confinement import confinement
@@ -54,7 +53,7 @@ def route_name(specs: Iterable[tuple[AnySpec, Facts]], flow: Flow, name: str) ->
     pairs = list(specs)
     policy = compile_policy([spec for spec, _ in pairs], joined_facts([facts for _, facts in pairs]))
     for server, proxy in policy.proxies.items():
-        group = next((group for senders, group in proxy.regions() if selects(senders, flow)), None)
+        group = proxy.group_of(flow)
         if group is not None and group.uses_names:
             return _route_in_group(policy, policy.hosts[server], group, flow, name)
     return NameRoute(

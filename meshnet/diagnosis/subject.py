@@ -71,7 +71,8 @@ class LoadedRules:
         """The sidecar's listening ports according to the spec, or the defaults if there is no spec."""
         if not isinstance(self.spec, Spec):
             captures = acting_captures(self.intent) if self.intent else ()
-            return ProxyPorts(stated=tuple(capture.port for capture in captures if capture.is_proxied))
+            ports = (port for capture in captures if capture.is_proxied for port in sorted(capture.ports))
+            return ProxyPorts(stated=tuple(dict.fromkeys(ports)))
         inbound, outbound = self.spec.inbound, self.spec.outbound
         return ProxyPorts(inbound.port, outbound.port, self.spec.dns.port, outbound.udp_port, inbound.udp_port)
 

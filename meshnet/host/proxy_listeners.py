@@ -1,6 +1,8 @@
 """Check whether a proxy listens where a capture sends its traffic."""
 
+from collections import defaultdict
 from collections.abc import Iterable
+from itertools import product
 
 from meshnet.core.model.captures import Capture, CaptureList
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family
@@ -11,13 +13,40 @@ from meshnet.host.combined_specs import CombinedSpecs
 NO_PROXY = "no proxy listens there"
 
 
+def proxy_problems(combined: CombinedSpecs, captures: CaptureList) -> dict[tuple[int, Transport], str]:
+    """Return the first ``proxy_problem``, or "", for each port and transport that a spec sends traffic to."""
+    listeners = defaultdict(list)
+    for listener in combined.listeners:
+        listeners[listener.port, listener.transport].append(listener)
+    problems: dict[tuple[int, Transport], str] = {}
+    checked = set()
+    for capture in captures.captures:
+        if not capture.is_proxied:
+            continue
+        selector = capture.selector
+        families = _families_in_use(combined, captures, capture)
+        kind = capture.listeners or capture.port, capture.action, selector.direction, selector.transports, *families
+        if kind not in checked:
+            checked.add(kind)
+            for key in product(capture.ports, selector.transports or ()):
+                problems[key] = problems.get(key) or _problem(listeners[key], capture, families)
+    return problems
+
+
 def proxy_problem(combined: CombinedSpecs, captures: CaptureList, capture: Capture, transport: Transport) -> str:
     """Say why no proxy would get a capture's traffic in a family that is in use, or return ""."""
-    in_use = {address.family for address in combined.addresses} or {4}
-    families = {family for family in in_use if family in captures.families and may_match(capture, family)}
     listeners = [
         listener for listener in combined.listeners if (listener.transport, listener.port) == (transport, capture.port)
     ]
+    return _problem(listeners, capture, _families_in_use(combined, captures, capture))
+
+
+def _families_in_use(combined: CombinedSpecs, captures: CaptureList, capture: Capture) -> set[Family]:
+    in_use = {address.family for address in combined.addresses} or {4}
+    return {family for family in in_use if family in captures.families and may_match(capture, family)}
+
+
+def _problem(listeners: list[ListeningSocket], capture: Capture, families: set[Family]) -> str:
     missing = {family for family in families if not any(serves(listener, capture, family) for listener in listeners)}
     if not missing:
         return ""

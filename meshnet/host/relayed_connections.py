@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.errors import MeshnetError, ToolError
 from meshnet.core.model.value import replace
 from meshnet.host.change_results import Changes
 from meshnet.host.health.supervised import connect_workers
 from meshnet.host.store import read_store
-from meshnet.proxy.egress.usage import RESET_REQUEST
+from meshnet.proxy.egress.usage import RESET_REQUEST, SUSPEND_REQUEST
 
 MAX_ANSWER_BYTES = 16
 
@@ -27,6 +29,21 @@ def reset_relayed(namespace: Namespace) -> int:
             message = f"the proxy of {entry.name} gave no valid answer, so its connections stay until it restarts"
             raise ToolError(message) from error
     return ended
+
+
+def suspend_ports(namespace: Namespace, name: str, ports: Sequence[int]) -> None:
+    """Let a spec's workers refuse new clients on these ports until their next plan. Raises ToolError."""
+    try:
+        with connect_workers(namespace, name) as workers:
+            for worker in workers:
+                worker.recv(1)  # the reasons for recent failures follow each report
+                for port in ports:
+                    worker.send(b"%b%d" % (SUSPEND_REQUEST, port))
+                    if not worker.recv(MAX_ANSWER_BYTES):
+                        raise ConnectionResetError  # an earlier release doesn't know the request
+    except (OSError, ValueError) as error:
+        message = f"the proxy of {name} doesn't give up port {ports[0]}, which the new rules use for other clients"
+        raise ToolError(message, hint="restart that proxy") from error
 
 
 def with_relayed_reset(changes: Changes, namespace: Namespace) -> Changes:

@@ -42,7 +42,7 @@ from meshnet.host.health.senders import missing_cgroup, missing_containers
 from meshnet.host.health.supervised import RuleNames, read_counts, read_names
 from meshnet.host.locks import is_claimed
 from meshnet.host.lost_events import read_lost_events
-from meshnet.host.proxy_listeners import NO_PROXY, proxy_problem
+from meshnet.host.proxy_listeners import NO_PROXY, proxy_problems
 from meshnet.host.status_report import NameCount, ProxyStatus, RuleStatus, SealStatus, SpecStatus, Status, UnstoredRules
 from meshnet.host.store import read_store
 from meshnet.host.store_format import StoredSpec
@@ -174,15 +174,11 @@ def _spec_status(
     spec = entry.spec
     captures = next(spec for spec in update.combined.lists if spec.name == entry.name)
     groups: dict[tuple[str, str], list[Capture]] = {}
-    problems: dict[tuple[int, str], str] = {}
+    problems = proxy_problems(update.combined, captures)
     for capture in captures.captures:
         is_listed = capture.origin != NAMES_ORIGIN if entry.is_host else capture.action != "direct"
         if is_listed:
             groups.setdefault((capture.origin, capture.action), []).append(capture)
-        if capture.is_proxied:
-            for transport in capture.selector.transports or ():
-                problem = proxy_problem(update.combined, captures, capture, transport)
-                problems[capture.port, transport] = problems.get((capture.port, transport)) or problem
     rules = [
         RuleStatus(*key, group[0].port or None, counts.of(captures, group, is_host=entry.is_host) if counts else None)
         for key, group in groups.items()

@@ -103,6 +103,11 @@ class Draft:
         rules = self._chains[chain]
         rules[-1] = replace(rules[-1], iptables_only=True)
 
+    def prefer_sets(self, chain: tuple[TableName, str], start: int) -> None:
+        """Let the rules of a chain from the index ``start`` on use ipsets for short lists too."""
+        rules = self.rules(chain)
+        rules[start:] = [replace(rule, prefers_sets=True) for rule in rules[start:]]
+
     def trim(self, chain: tuple[TableName, str]) -> bool:
         """Delete the RETURN rules at the end of a chain, and return whether any rule is left."""
         rules = self.rules(chain)

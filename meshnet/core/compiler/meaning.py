@@ -17,7 +17,7 @@ from itertools import takewhile
 from operator import is_not
 from typing import Any
 
-from meshnet.core.model.captures import Capture, CaptureList, Destinations, Selector
+from meshnet.core.model.captures import Capture, CaptureList, Destinations, Fork, Selector, SenderTree
 from meshnet.core.model.cidr import LINK_LOCAL, LOCALHOST, LOOPBACK, MULTICAST, Cidr, Family
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
@@ -80,7 +80,7 @@ def predict_intent(intent: Intent, flow: Flow) -> Prediction:
             hairpin = capture.hairpin is not None and _in_ranges(capture.hairpin.ranges(flow.family), flow.source)
             return Prediction("redirected", capture.origin, name, capture.port or flow.port, address, hairpin)
         if capture.is_proxied and not any(_first_match(spec.proxy, flow) for spec in lists):
-            return Prediction(capture.role, capture.origin, name, capture.port)
+            return Prediction(capture.role, capture.origin, name, leaf_of(capture.listeners or capture.port, flow))
     if by_sidecar.disposition != "direct" or not intent.captures:
         return by_sidecar
     return next((Prediction("direct", capture.origin, name) for name, capture in decisions), NOT_CAPTURED)
@@ -136,10 +136,11 @@ def _first_match(captures: Iterable[Capture], flow: Flow) -> Capture | None:
 def selects(selector: Selector, flow: Flow) -> bool:
     if selector.direction != flow.direction or (flow.direction, flow.interface) == ("in", "lo"):
         return False
+    if selector.macs is not None and flow.mac not in selector.macs:  # first, because a router has many such rules
+        return False
     conditions: tuple[tuple[Any, Callable[[Any], bool]], ...] = (
         (selector.interfaces, lambda names: any(_interface_matches(name, flow.interface) for name in names)),
         (selector.sources, lambda sources: _in_ranges(sources.ranges(flow.family), flow.source)),
-        (selector.macs, lambda macs: flow.mac in macs),
         (selector.users, lambda ranges: _in_ranges(ranges, flow.uid)),
         (selector.groups, lambda ranges: _in_ranges(ranges, flow.gid)),
         (selector.cgroups, lambda paths: any(f"{flow.cgroup}/".startswith(f"{path}/") for path in paths)),
@@ -147,8 +148,17 @@ def selects(selector: Selector, flow: Flow) -> bool:
         (selector.transports, lambda transports: flow.transport in transports),
         (selector.destinations, lambda destinations: _is_destination(destinations, flow)),
         (selector.ports, lambda ranges: _in_ranges(ranges, flow.port)),
+        (selector.among, lambda among: leaf_of(among.tree, flow) == among.leaf),
+        (selector.unless, lambda excluded: not any(selects(other, flow) for other in excluded)),
     )
     return all(values is None or holds(values) for values, holds in conditions)
+
+
+def leaf_of(tree: SenderTree, flow: Flow) -> int:
+    """Return the number that a tree gives the sender of a flow."""
+    while isinstance(tree, Fork):
+        tree = next((subtree for selector, subtree in tree.branches if selects(selector, flow)), tree.otherwise)
+    return tree
 
 
 def _is_destination(destinations: Destinations, flow: Flow) -> bool:

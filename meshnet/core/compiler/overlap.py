@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from meshnet.core.compiler.intent.sender_overlap import spelled_out
 from meshnet.core.compiler.packet_space import Packet, PacketSpace, TooComplex
 from meshnet.core.model.captures import Addresses, Capture, CaptureList, Destinations
 from meshnet.core.model.cidr import format_address
 from meshnet.core.model.errors import SpecError
 from meshnet.core.model.spec import SpecSource
-from meshnet.core.model.value import value
+from meshnet.core.model.value import replace, value
 
 NO_ADDRESSES = Addresses()
 MAX_NAMED_RULES = 3
@@ -140,6 +141,7 @@ def find_overlaps(lists: Sequence[CaptureList], own: Addresses = NO_ADDRESSES) -
     """Yield an overlap for each rule that shares a packet with a later spec. Raises TooComplex."""
     if sum(any(capture.diverts for capture in captures.captures) for captures in lists) < 2:
         return
+    lists = [replace(spec, captures=tuple(spelled_out(spec.captures))) for spec in lists]
     owners = [captures for captures in lists for _ in (*captures.proxy, *captures.captures)]
     ordered = [capture for captures in lists for capture in (*captures.proxy, *captures.captures)]
     selectors = [capture.selector for capture in ordered]

@@ -17,6 +17,7 @@ from meshnet.core.model.captures import Addresses, Destinations, Selector
 from meshnet.core.model.cidr import ADDRESS_BITS, LINK_LOCAL, LOOPBACK, MULTICAST, Cidr, Family, parse_address
 from meshnet.core.model.ports import MAX_PORT
 from meshnet.core.model.ranges import Ranges
+from meshnet.core.model.sender_tree import SENDER_FIELDS
 from meshnet.core.model.spec import MAX_ID
 
 Classes = dict[int, Any]
@@ -45,12 +46,19 @@ class PacketSpace:
     ``families`` has those of each selector. ``own`` are the host's known addresses, apart from loopback.
 
     A listed address is the host's only if it is in ``own``. With ``may_move``, it can also belong to another host.
+    A selector's ``among`` is ignored, so for an exact answer it must be ``spelled_out``.
     """
 
     def __init__(
         self, selectors: Sequence[Selector], families: Sequence[tuple[Family, ...]], own: Addresses, may_move: bool
     ) -> None:
-        self._selectors = selectors
+        # Each selector in an ``unless`` gets a further bit, so that the classes tell its values apart.
+        self._excluding: dict[Selector, int] = {}
+        for index, selector in enumerate(selectors):
+            for excluded in selector.unless or ():
+                self._excluding[excluded] = self._excluding.get(excluded, 0) | 1 << index
+        self._selectors = [*selectors, *self._excluding]
+        families = [*families, *[()] * len(self._excluding)]
         self._steps = 0
         self._last_bit = 0
         self._accepted_by_last: dict[int, Classes] = {}
@@ -148,7 +156,22 @@ class PacketSpace:
                     "destinations": destinations[direction, is_own],
                     **shared,
                 }
+                if self._excluding:
+                    fields |= {name: self._without_excluded(name, fields[name]) for name in SENDER_FIELDS}
                 yield members, dict(sorted(fields.items(), key=lambda field: len(field[1])))
+
+    def _without_excluded(self, field: str, classes: Classes) -> Classes:
+        """Take each selector out of the classes that its ``unless`` has."""
+        first_bit = len(self._selectors) - len(self._excluding)
+        exclusions = [
+            (1 << index, owners)
+            for index, (excluded, owners) in enumerate(self._excluding.items(), first_bit)
+            if getattr(excluded, field) is not None
+        ]
+        return {
+            mask & ~_union(owners for bit, owners in exclusions if mask & bit): example
+            for mask, example in classes.items()
+        }
 
     def _values(self, field: str) -> list[Any]:
         return list(dict.fromkeys(entry for selector in self._selectors for entry in getattr(selector, field) or ()))

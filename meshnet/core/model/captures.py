@@ -6,6 +6,7 @@ In a Selector, None accepts every value and an empty tuple none.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Literal
 
 from meshnet.core.model.cidr import Cidr, Family
@@ -13,7 +14,7 @@ from meshnet.core.model.marks import Mark
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.ranges import Ranges, merge_ranges, subtract_ranges
 from meshnet.core.model.spec import Routing
-from meshnet.core.model.value import value
+from meshnet.core.model.value import rare_value, value
 
 Action = Literal["tproxy", "redirect", "reject", "direct", "forward", "proxy"]
 Direction = Literal["in", "out"]
@@ -80,6 +81,8 @@ class Selector:
     every IP protocol, but never together with ``ports``. A packet without a socket has no user, group or cgroup.
     ``macs`` may name a container that has no address now (``containers.ABSENT``). ``exits`` is where arriving ones
     would leave, which the kernel knows only once it forwards them.
+
+    ``among`` narrows the senders further. ``unless`` excludes some, each by one field, and is never compiled.
     """
 
     direction: Direction
@@ -94,6 +97,38 @@ class Selector:
     destinations: Destinations | None = None
     ports: Ranges | None = None
     exits: tuple[str, ...] | None = None
+    among: Among | None = None
+    unless: tuple[Selector, ...] | None = None
+
+
+@rare_value
+class Fork:
+    """A test of one field of a sender. The first branch that matches counts. Forks are compared by identity."""
+
+    branches: tuple[tuple[Selector, SenderTree], ...]
+    otherwise: SenderTree
+
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+    @cached_property
+    def leaves(self) -> frozenset[int]:
+        leaves: set[int] = set()
+        for subtree in (*(subtree for _, subtree in self.branches), self.otherwise):
+            leaves |= subtree.leaves if isinstance(subtree, Fork) else {subtree}
+        return frozenset(leaves)
+
+
+SenderTree = Fork | int
+"""Gives each sender a number, such as its port. The leaf 0 stands for none."""
+
+
+@value
+class Among:
+    """The senders that a tree leads to one leaf. ``bounds`` includes them all."""
+
+    tree: SenderTree
+    leaf: int
+    bounds: Selector
 
 
 @value
@@ -102,7 +137,8 @@ class Capture:
 
     ``forward`` has one of ``addresses`` for each family that it selects, and keeps the port if ``port`` is 0.
     ``hairpin`` has the clients that get this host's address, or is None if the rule doesn't ask for that.
-    The action ``proxy`` is never compiled. It becomes ``redirect`` with ``is_own_proxy``.
+    The action ``proxy`` is never compiled. It becomes ``redirect`` with ``is_own_proxy``. If its senders have
+    different ports, ``listeners`` chooses among them, and ``port`` is only an example.
     ``is_bound``: a ``direct`` connection may leave only through the selector's one interface or exit, even later.
     """
 
@@ -115,6 +151,12 @@ class Capture:
     hairpin: Addresses | None = None
     is_own_proxy: bool = False
     is_bound: bool = False
+    listeners: Fork | None = None
+
+    @property
+    def ports(self) -> frozenset[int]:
+        """The ports that it may lead to."""
+        return self.listeners.leaves - {0} if self.listeners else frozenset((self.port,))
 
     @property
     def diverts(self) -> bool:

@@ -1,7 +1,7 @@
 """The policy of a namespace, as one group of senders meets it. ``decision.py`` evaluates it.
 
-The proxy can't see a client's interface, MAC address or cgroup. So the kernel sends each group of senders to a port of
-its own, and the port tells the proxy which rules of all specs apply. ``core/compiler/intent/policy.py`` finds the
+The proxy can't see a client's interface, MAC address or cgroup. So the kernel chooses a port by those, and the port and
+the client's address tell the proxy which rules of all specs apply. ``core/compiler/intent/sender_groups.py`` finds the
 groups.
 
 These values are compared by identity, because they are keys on every connection's path and their lists can be long.
@@ -10,12 +10,13 @@ These values are compared by identity, because they are keys on every connection
 from __future__ import annotations
 
 import enum
+import hashlib
 from bisect import bisect_right
 from collections.abc import Hashable, Iterable
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, Protocol
 
-from meshnet.core.model.captures import Action, Destinations, Selector
+from meshnet.core.model.captures import Action, Addresses, Destinations, Selector
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.domains import covering_patterns
 from meshnet.core.model.own_proxy import DNS_PORT
@@ -193,6 +194,7 @@ class SenderGroup:
 
     ``rules`` are that spec's, and ``others`` has those of each other spec. ``selectors`` include all of the senders.
     ``names_elsewhere``: another spec's proxy answers their DNS. ``is_sandbox``: the one sender of ``meshnet run``.
+    ``sources`` are the addresses that tell the group from others on the same port.
     """
 
     port: int
@@ -202,8 +204,16 @@ class SenderGroup:
     selectors: tuple[Selector, ...] = ()
     names_elsewhere: bool = False
     is_sandbox: bool = False
+    sources: Addresses | None = None
 
     __eq__, __hash__ = object.__eq__, object.__hash__
+
+    @cached_property
+    def key(self) -> str:
+        """Identifies the senders in notes that outlast a reload or a restart."""
+        if self.sources is None:
+            return str(self.port)
+        return f"{self.port}-{hashlib.sha256(repr(self.sources).encode()).hexdigest()[:12]}"
 
     @cached_property
     def uses_names(self) -> bool:
@@ -237,6 +247,18 @@ class SenderGroup:
     def admits(self) -> bool:
         """Whether a rule admits the real addresses of its names."""
         return any(rule.admits for rule in self.rules_with_domains)
+
+    @cached_property
+    def proxies_listed_addresses(self) -> bool:
+        """Whether the kernel may send this proxy traffic for other addresses than remote ones."""
+        return any(rule.action == "proxy" and (rule.destinations.own or rule.lists_addresses) for rule in self.rules)
+
+    @cached_property
+    def rejects_names(self) -> bool:
+        """Whether a rule can reject a TCP connection for its name."""
+        rules = (rule for spec in self.specs_with_names for rule in spec.rules if rule.action == "reject")
+        for_tcp = (rule for rule in rules if "tcp" in (rule.transports or ("tcp",)))
+        return any(rule.domains or rule.destinations.remote for rule in for_tcp)
 
     @cached_property
     def decisions(self) -> dict[Hashable, Any]:

@@ -31,7 +31,7 @@ class SetRegistry:
     def all(self) -> tuple[SetText, ...]:
         return tuple(self._sets.values())
 
-    def ensure_set(self, set_type: str, family: Family, ranges: Ranges) -> str:
+    def ensure_set(self, set_type: str, family: Family, ranges: Ranges, min_entries: int = MIN_SET_ENTRIES) -> str:
         """Return the name of the ipset for these address or port ranges, registering the set on first use.
 
         Returns "" if the addresses should be listed in ordinary rules instead.
@@ -39,11 +39,11 @@ class SetRegistry:
         key = (id(ranges), family)
         if key not in self._name_cache:
             # Keep a reference to ranges, so that its id() cannot be reused.
-            self._name_cache[key] = (ranges, self._register(set_type, family, ranges))
+            self._name_cache[key] = (ranges, self._register(set_type, family, ranges, min_entries))
         _, name = self._name_cache[key]
         return name
 
-    def _register(self, set_type: str, family: Family, ranges: Ranges) -> str:
+    def _register(self, set_type: str, family: Family, ranges: Ranges, min_entries: int) -> str:
         """Register an ipset and return its name. Returns "" if an ipset is unnecessary or cannot hold the addresses."""
         if set_type == "bitmap:port":
             members = merge_ranges(ranges)
@@ -52,7 +52,7 @@ class SetRegistry:
             members = tuple(_ranges_to_cidrs(merge_ranges(ranges), ADDRESS_BITS[family]))
             set_family = family
             covers_everything = any(prefix == 0 for _, prefix in members)  # hash:net cannot hold a /0
-            if len(members) < MIN_SET_ENTRIES or covers_everything:
+            if len(members) < min_entries or covers_everything:
                 return ""
         name = f"{CHAIN_PREFIX}{set_family or 'P'}_{crc32(repr(members).encode()):08x}"
         self._sets.setdefault(name, SetText(name, set_type, set_family, members))

@@ -30,6 +30,8 @@ LOG_GROUP = 1337
 LOG_SIZE = 20
 MAX_LOG_PREFIX_LENGTH = 63
 
+MIN_REPEATED_ENTRIES = 8
+
 
 def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = False) -> tuple[TableText, ...]:
     """Render each table that the program uses, once per IP family.
@@ -49,32 +51,49 @@ def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = 
 def has_long_lists(program: Program) -> bool:
     """Return whether any match in the program lists enough addresses or ports to need an ipset."""
     rules = [*program.rules(), *(entry.rule for entry in program.entries)]
-    return any(len(getattr(match, "ranges", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
+    return any(len(getattr(match, "ranges", ())) >= min_set_entries(rule) for rule in rules for match in rule.matches)
+
+
+def min_set_entries(rule: SpecRule) -> int:
+    """Return the length from which a rule's lists become ipsets."""
+    return MIN_REPEATED_ENTRIES if rule.prefers_sets else MIN_SET_ENTRIES
 
 
 class RuleContext:
     """Information about the current rule, passed to ``Match.to_iptables``."""
 
-    def __init__(self, family: Family, matches: Sequence[Match], sets: SetRegistry | None = None) -> None:
+    def __init__(
+        self,
+        family: Family,
+        matches: Sequence[Match],
+        sets: SetRegistry | None = None,
+        min_entries: int = MIN_SET_ENTRIES,
+    ) -> None:
+        self._min_entries = min_entries
         self.family = family
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._sets = sets
 
     def ipset_name(self, set_type: str, ranges: Ranges) -> str:
         """Return the name of an ipset for ``ranges``, or "" if ipsets are disabled or there are too few ranges."""
-        if self._sets is None or len(ranges) < MIN_SET_ENTRIES:
+        if self._sets is None or len(ranges) < self._min_entries:
             return ""
-        return self._sets.ensure_set(set_type, self.family, ranges)
+        return self._sets.ensure_set(set_type, self.family, ranges, self._min_entries)
 
 
 def format_rules(
-    matches: Sequence[Match], target: Target, comment: str, family: Family, sets: SetRegistry | None = None
+    matches: Sequence[Match],
+    target: Target,
+    comment: str,
+    family: Family,
+    sets: SetRegistry | None = None,
+    min_entries: int = MIN_SET_ENTRIES,
 ) -> Iterator[str]:
     """Yield the rule texts (without ``-A CHAIN``) for these matches and this target.
 
     There is one rule per combination of values. For example, two interfaces and three CIDRs give six rules.
     """
-    context = RuleContext(family, matches, sets)
+    context = RuleContext(family, matches, sets, min_entries)
     rendered_matches = [match.to_iptables(context) for match in sorted(matches, key=lambda match: match.sort_order)]
     # Move ipset lookups to the end, because iptables-save prints them after options such as -p and -i.
     rendered_matches.sort(key=lambda alternatives: alternatives[0].startswith("-m set"))
@@ -91,7 +110,7 @@ def format_rules(
 
 def render_rule(rule: SpecRule, family: Family, sets: SetRegistry | None = None) -> Iterator[str]:
     """Yield the iptables rules for one program rule and one IP family."""
-    return format_rules(rule.matches, rule.target, rule_comment(rule.id), family, sets)
+    return format_rules(rule.matches, rule.target, rule_comment(rule.id), family, sets, min_set_entries(rule))
 
 
 class _RuleRenderer:

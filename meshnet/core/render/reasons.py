@@ -75,7 +75,10 @@ RULE_REASONS = {
     # The rules of a Host, and gateways
     "*.tproxy.tag": "Record in conntrack that the connection is intercepted, so that it can't pass for an older one.",
     "*.mid-stream": "Leave alone the connections that are older than the rules. Intercepting them would break them.",
-    "*.capture.enter *.capture.routed": "Go through the spec's rules in their order.",
+    "*.capture.names *.capture.senders": "For DNS and synthetic addresses, find out whose proxy serves the client's "
+    "names.",
+    "*.capture.listener*": "Choose the port of meshnet's proxy that tells it which rules this client has.",
+    "*.capture.enter *.capture.routed *.capture.rules": "Go through the spec's rules in their order.",
     "*.capture.judged": "Skip the connections that the mangle table has already let pass.",
     "*.capture.own *.capture.broadcast *.capture.on-link": "A rule for any address leaves out this host, broadcasts, "
     "multicast and link-local addresses.",

@@ -23,6 +23,7 @@ class SpecRule:
     ``origin`` is the spec field that produced the rule. ``family`` is None if the rule applies to both IPv4 and IPv6.
     For the rules of captures, ``spec`` is their spec's name.
     A rule that is ``iptables_only`` makes up for the built-in chains, which meshnet shares with other programs.
+    One that ``prefers_sets`` has lists that iptables would otherwise repeat many times.
     """
 
     id: RuleId
@@ -32,6 +33,7 @@ class SpecRule:
     family: Family | None = None
     spec: str = ""
     iptables_only: bool = False
+    prefers_sets: bool = False
 
     def __post_init__(self) -> None:
         if type(self.id) is not RuleId:  # older programs pass a plain string

@@ -47,16 +47,14 @@ class Sender(NamedTuple):
 
 def find_senders(policy: Policy, firewall: Firewall) -> Iterator[Sender]:
     """Yield the senders whose traffic can reach a proxy. Raises TooManyRules."""
-    regions = {name: list(proxy.regions()) for name, proxy in policy.proxies.items()}
-    served = {group for proxy in policy.proxies.values() for group in proxy.groups()}
     exempt = [capture.selector for spec in policy.capture_lists() for capture in spec.proxy]
-    selectors = [*exempt, *(selector for pairs in regions.values() for selector, _ in pairs)]
+    selectors = [*exempt, *policy.senders()]
     distinct = set()
     for candidates in (_arriving(firewall, selectors), _local(firewall, selectors)):
         for sender in candidates:
             firewall.spend(len(selectors))
-            firsts = ((name, _first_group(pairs, sender.flow)) for name, pairs in regions.items())
-            groups = tuple((name, group) for name, group in firsts if group and group in served)
+            by_proxy = ((name, proxy.group_of(sender.flow)) for name, proxy in policy.proxies.items())
+            groups = tuple((name, group) for name, group in by_proxy if group)
             identity = sender.keys, sender.sources, groups
             if groups and identity not in distinct and not any(selects(selector, sender.flow) for selector in exempt):
                 distinct.add(identity)
@@ -65,10 +63,6 @@ def find_senders(policy: Policy, firewall: Firewall) -> Iterator[Sender]:
 
 def format_ranges(ranges: Ranges) -> tuple[str, ...]:
     return tuple(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
-
-
-def _first_group(regions: Iterable[tuple[Selector, SenderGroup]], flow: Flow) -> SenderGroup | None:
-    return next((group for selector, group in regions if selects(selector, flow)), None)
 
 
 def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:

@@ -110,11 +110,12 @@ def _selects_services(policy: Policy, spec: str) -> bool:
     """Return whether all local users have the same rules, which then also take a service's own queries."""
     proxy = policy.proxies[spec]
     exempt = policy.hosts[spec].proxy
-    local = [selector for selector, group in proxy.regions() if group.is_local]
-    flows = (Flow("out", 4, "udp", 0, 0, port=DNS_PORT, interface="eth0", uid=uid, gid=uid) for uid in SYSTEM_UIDS)
+    local = [selector for selector in policy.senders() if selector.direction == "out"]
+    flows = [Flow("out", 4, "udp", 0, 0, port=DNS_PORT, interface="eth0", uid=uid, gid=uid) for uid in SYSTEM_UIDS]
     has_one_group = sum(group.is_local for group in proxy.groups()) == 1
     has_exemptions = bool(exempt.users or exempt.groups or exempt.cgroups)
-    return has_one_group and not has_exemptions and all(any(selects(group, flow) for group in local) for flow in flows)
+    selects_all = all(selects(selector, flow) for selector in local for flow in flows)
+    return has_one_group and selects_all and not has_exemptions
 
 
 def _running_services() -> Iterator[Service]:

@@ -59,7 +59,7 @@ def read_supervised_health(
         if spec.uses_own_proxy:
             groups = policy().proxies[spec.name].groups()
             if groups:  # otherwise no rule can reach it
-                yield _egress_health(namespace, policy(), spec, tuple(sorted(group.port for group in groups)))
+                yield _egress_health(namespace, policy(), spec, tuple(sorted({group.port for group in groups})))
         for unwrap in spec.unwrap:
             for transport in unwrap.transports:
                 settings = Unwrap.from_entry(unwrap, transport, 0)

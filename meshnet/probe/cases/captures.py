@@ -7,14 +7,16 @@ flow is chosen only if its prediction would be different without the rule. This 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice, product
+from itertools import chain, islice, product
 from typing import Any
 
+from meshnet.core.compiler.intent.sender_overlap import common_senders, spelled_out
 from meshnet.core.compiler.meaning import predict_intent
 from meshnet.core.model.captures import Capture, CaptureList, Direction, Selector
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family, format_address
 from meshnet.core.model.flow import Flow, FlowTransport
 from meshnet.core.model.intent import Intent
+from meshnet.core.model.sender_tree import paths, sender_fields
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.conditions import OTHER_MAC, Key, find_conditions
 from meshnet.probe.cases.flows import ECHO_REQUEST_TYPE, MAIN_LINK, Probe
@@ -30,6 +32,7 @@ KEYS: dict[str, tuple[Key, ...]] = {
 ALL_TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp", "icmp")
 VALUES_PER_KEY = 3
 MAX_ATTEMPTS = 60
+MAX_REDIRECTS = 8
 MAX_RIVALS = 4
 """An exemption is probed against this many of the rules that it overrides."""
 
@@ -54,6 +57,9 @@ def capture_probes(intent: Intent, name: str, layout: NetworkLayout) -> tuple[tu
                     if is_witness and capture.action != "direct":
                         probes.pop(probe.flow, None)  # it may have been another rule's near miss
                     probes.setdefault(probe.flow, probe)
+            for capture, probe in generator.listener_probes(spec):
+                is_reached[capture.origin] = True
+                probes.setdefault(probe.flow, probe)
     unreached = tuple(origin for origin in is_reached if not is_reached[origin])
     return tuple(probes.values()), unreached
 
@@ -95,6 +101,24 @@ def _without(intent: Intent, capture: Capture) -> Intent:
     return replace(intent, captures=tuple(specs))
 
 
+def _example(capture: Capture, family: Family) -> Selector:
+    """Return a capture's selector. If a tree chooses its senders, narrow it to the last path that the family has."""
+    selectors = [part.selector for part in spelled_out([capture])]
+    in_family = [selector for selector in selectors if not selector.sources or selector.sources.ranges(family)]
+    return in_family[-1] if in_family else capture.selector
+
+
+def _kinds_of_sender(spec: CaptureList) -> Iterator[Capture]:
+    """Yield a stand-in capture for the senders of each listener, and for each rule's, if there are several kinds."""
+    trees = {capture.selector.direction: capture.listeners for capture in spec.captures if capture.listeners}
+    by_port = {port: senders for side, tree in trees.items() for senders, port in paths(tree, Selector(side)) if port}
+    selectors = list(by_port.values())
+    if trees or any(capture.selector.among for capture in spec.captures):
+        of_rules = (capture.selector for capture in spec.captures if not capture.selector.among)
+        selectors += (replace(Selector(selector.direction), **sender_fields(selector)) for selector in of_rules)
+    return (Capture(selector, "direct", "") for selector in dict.fromkeys(selectors))
+
+
 def _first(candidates: Iterator[Values]) -> dict[str, Values]:
     values = next(candidates, None)
     return {MATCH: values} if values else {}
@@ -110,8 +134,11 @@ class _Generator:
         self._captures = [capture for spec in intent.captures for capture in (*spec.proxy, *spec.captures)]
         # By identity, because hashing a capture would hash its list of addresses.
         self._conditions = {
-            id(capture): find_conditions(capture.selector, layout, family) for capture in self._captures
+            id(capture): find_conditions(_example(capture, family), layout, family) for capture in self._captures
         }
+        self._senders = {spec.name: list(_kinds_of_sender(spec)) for spec in intent.captures}
+        for sender in chain.from_iterable(self._senders.values()):
+            self._conditions[id(sender)] = find_conditions(sender.selector, layout, family)
         ids = range(FIRST_APP_ID, FIRST_APP_ID + VALUES_PER_KEY)
         ordinary: dict[Key, Any] = {
             "link": [MAIN_LINK],
@@ -129,9 +156,10 @@ class _Generator:
 
     def _rank(self, key: Key, ordinary: list[Any]) -> list[Any]:
         """Return every value of interest for a key, first those that the fewest rules single out."""
-        conditions = [conditions[key] for conditions in self._conditions.values() if key in conditions]
+        of_rules = (self._conditions[id(capture)] for capture in self._captures)
+        conditions = [conditions[key] for conditions in of_rules if key in conditions]
         values = list(ordinary)
-        for condition in conditions:
+        for condition in filter(None, (conditions.get(key) for conditions in self._conditions.values())):
             values += condition.hits
             values += condition.misses
 
@@ -157,6 +185,21 @@ class _Generator:
             for probe in self._variants(capture, transport, base, is_complete=is_first):
                 yield probe, False
             is_first = False
+
+    def listener_probes(self, spec: CaptureList) -> Iterator[tuple[Capture, Probe]]:
+        """Yield a probe that takes each kind of sender to meshnet's proxy, and the capture that does so."""
+        redirects = [capture for capture in spec.captures if capture.is_own_proxy]
+        for sender in self._senders[spec.name]:
+            yield from islice(self._ways_to_proxy(sender, redirects), 1)
+
+    def _ways_to_proxy(self, sender: Capture, redirects: list[Capture]) -> Iterator[tuple[Capture, Probe]]:
+        meeting = (capture for capture in redirects if common_senders(sender.selector, capture.selector))
+        for capture in islice(meeting, MAX_REDIRECTS):
+            transport = (capture.selector.transports or ALL_TRANSPORTS)[0]
+            for values in islice(self._matching(capture, sender), MAX_REDIRECTS):
+                probe = self._probe(capture, transport, values, "chooses the listener")
+                if probe.predicted.port in capture.ports and probe.predicted.reason == capture.origin:
+                    yield capture, probe
 
     def _to_own_address(self, capture: Capture, transport: FlowTransport, base: Values, label: str) -> Probe | None:
         """Return a variant for the host itself, because such packets pass other rules than forwarded ones."""

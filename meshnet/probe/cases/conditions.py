@@ -37,6 +37,14 @@ class Condition:
 
 def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -> dict[Key, Condition]:
     """Return a condition for each key that a selector has. "link" and "exit" are indexes into ``layout.links``."""
+    conditions = _listed_conditions(selector, layout, family)
+    for excluded in selector.unless or ():
+        for key, exclusion in _listed_conditions(excluded, layout, family).items():
+            conditions[key] = _except(conditions.get(key), exclusion)
+    return conditions
+
+
+def _listed_conditions(selector: Selector, layout: NetworkLayout, family: Family) -> dict[Key, Condition]:
     conditions: dict[Key, Condition] = {}
     if selector.interfaces is not None:
         conditions["link"] = _on_links(selector.interfaces, layout)
@@ -59,6 +67,13 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
     if selector.ports is not None:
         conditions["port"] = _within(selector.ports, _is_port)
     return conditions
+
+
+def _except(condition: Condition | None, exclusion: Condition) -> Condition:
+    """Return a condition that also refuses what ``exclusion`` accepts."""
+    base = condition or Condition(lambda _: True, (), ())
+    hits = [value for value in base.hits if not exclusion.accepts(value)]
+    return Condition(lambda value: base.accepts(value) and not exclusion.accepts(value), hits, base.misses)
 
 
 def _one_of(values: Sequence[Any], others: Iterable[Any]) -> Condition:

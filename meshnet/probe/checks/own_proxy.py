@@ -51,6 +51,8 @@ def check_proxy(
         arrived = [probe.flow for probe in traced if probe.ok and (probe.spec, probe.port) == (server, group.port)]
         if not arrived:
             skipped.append(SkippedInterface("", "no probe of its clients got there", f"the proxy on port {group.port}"))
+        if shared := policy.proxies[server].listeners.shared.get(group.port):
+            arrived = [flow for flow in arrived if shared.group_at(flow.family, flow.source) is group]
         for family in FAMILIES:
             flows = [flow for flow in arrived if flow.family == family]
             if not flows:

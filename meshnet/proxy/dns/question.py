@@ -200,7 +200,7 @@ class Question(Responder):
         zone = self.name
         if self.query.flags & wire.OPCODE_MASK or is_denied_by_name(group, zone):
             return False
-        name = parents_of(group).allowed_below(zone) or self.site.names.read_alias(f"zone {group.port} {zone}")
+        name = parents_of(group).allowed_below(zone) or self.site.names.read_alias(f"zone {group.key} {zone}")
         if name is None or (decision := decide_query(group, name)).treatment is Treatment.REJECT:
             return False
         self.name = name
@@ -216,7 +216,7 @@ class Question(Responder):
         group = self.asker.group
         if not group.admits or self.query.record_type not in FAMILY_OF_TYPE or group.listing(self.name):
             return None
-        name = self.site.names.read_alias(f"target {group.port} {self.name}")
+        name = self.site.names.read_alias(f"target {group.key} {self.name}")
         return name if name and decide_query(group, name).treatment is Treatment.FORWARD_IF_DIRECT else None
 
     def _note_targets(self, result: Result) -> None:
@@ -227,9 +227,9 @@ class Question(Responder):
             return
         if (targets := result.aliases()) and not asker.chose_resolver(self.site.configured_resolver):
             seconds = result.expires - result.received + KEY_SECONDS
-            keys = {f"zone {asker.group.port} {zone}" for target in targets for zone in with_parents(target)}
+            keys = {f"zone {asker.group.key} {zone}" for target in targets for zone in with_parents(target)}
             with contextlib.suppress(OSError):  # a client that doesn't validate needs none of this
-                for key in keys.union(f"target {asker.group.port} {target}" for target in targets):
+                for key in keys.union(f"target {asker.group.key} {target}" for target in targets):
                     names.write_alias(key, self.name, seconds)
 
     def _answer_allowed(self) -> None:
@@ -293,7 +293,7 @@ class Question(Responder):
         name = self.name
         assert answers is not None
         is_trusted = not asker.chose_resolver(self.site.configured_resolver)
-        elements = answers.needed_elements(asker.group, name, result)
+        elements = answers.needed_elements(asker, name, result)
         if elements and not is_trusted:
             self.asker = dataclasses.replace(asker, resolver=None)
             self._forward(self._admit)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Sequence
 
 from meshnet.core.model.decision import Verdict, decide_answer, decide_query
 from meshnet.core.model.errors import MeshnetError
@@ -22,6 +22,7 @@ from meshnet.proxy.dns.admissions import (
     elements_for,
 )
 from meshnet.proxy.dns.cache import Cache
+from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.wire.dns_records import Reply
@@ -29,30 +30,36 @@ from meshnet.proxy.wire.dns_records import Reply
 ALIAS_BYTES = 4 << 20
 MAX_RECENT = 4096
 
+FindGroup = Callable[[int, str], SenderGroup | None]
+"""Returns the group for a port of the proxy and a client's address."""
+
 
 class RealAnswers:
     def __init__(self, admissions: Admissions, log: LimitedLog) -> None:
         self.admissions = admissions
         self._log = log
-        self._groups: Mapping[int, SenderGroup] = {}
-        self._aliases: Cache[tuple[int, str], tuple[str, float]] = Cache(ALIAS_BYTES)
+        self._groups: Sequence[SenderGroup] = ()
+        self._find_group: FindGroup = lambda _port, _client: None
+        self._aliases: Cache[tuple[str, str], tuple[str, float]] = Cache(ALIAS_BYTES)
         self._recent: deque[tuple[Element, str]] = deque(maxlen=MAX_RECENT)
 
-    def follow(self, groups: Mapping[int, SenderGroup]) -> None:
+    def follow(self, groups: Sequence[SenderGroup], find_group: FindGroup) -> None:
         """Use new rules. ``apply`` has revised the sets, but this worker may have added to them since."""
         self._groups = groups
+        self._find_group = find_group
         self._revise_recent()
 
     def original_name(self, group: SenderGroup, name: str) -> str:
         """Return the allowed name that has a CNAME to an unlisted one, or else ``name``. Caches ask for those."""
-        original, expiry = self._aliases.get((group.port, name)) or (name, 0)
+        original, expiry = self._aliases.get((group.key, name)) or (name, 0)
         if time.monotonic() >= expiry or group.listing(name):
             return name
         return original if decide_query(group, original).treatment is Treatment.FORWARD_IF_DIRECT else name
 
-    def needed_elements(self, group: SenderGroup, name: str, reply: Reply) -> list[Element] | None:
+    def needed_elements(self, asker: Asker, name: str, reply: Reply) -> list[Element] | None:
         """Return what the kernel needs for a reply, or None if only a relay can keep the rules. Raises OSError."""
-        if (current := self._groups.get(group.port)) is None:  # the rules can change during a lookup
+        current = self._find_group(asker.group.port, asker.client)  # the rules can change during a lookup
+        if current is None:
             return None
         elements: list[Element] = []
         for address in map(locate, dict.fromkeys(reply.addresses())):
@@ -77,10 +84,10 @@ class RealAnswers:
 
     def note_aliases(self, group: SenderGroup, name: str, reply: Reply) -> None:
         for alias in reply.aliases():
-            self._aliases.put((group.port, alias), (name, time.monotonic() + _ttl(reply) + MARGIN_SECONDS))
+            self._aliases.put((group.key, alias), (name, time.monotonic() + _ttl(reply) + MARGIN_SECONDS))
 
     def _revise_recent(self) -> None:
-        groups = self._groups.values()
+        groups = self._groups
         stale = {
             admission: keys
             for admission in self._recent

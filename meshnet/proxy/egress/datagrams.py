@@ -141,10 +141,12 @@ class EgressRelay(RoutedRelay):
         local, source = _own_end(key[1])
         lookups = self._lookups
         original = self.find_original(sender, local)
-        group = self._router.plan.groups.get(local.port)
-        if original is None or group is None:
+        if original is None:
             return None
         client, destination = original
+        group = self._router.plan.group_of(local.port, client.host)
+        if group is None:
+            return None
         if not lookups.takes(group, destination):
             return self._start(listener, Flow("outbound", key, sender, local, client, destination, now, now), data)
         asker = lookups.asker(local.port, client, destination, "udp")
@@ -163,7 +165,7 @@ class EgressRelay(RoutedRelay):
             self._answerer.answer(asker, client_port, message, partial(_send_reply, listener, source, sender))
 
     def group(self, flow: Flow, /) -> SenderGroup | None:
-        return self._router.plan.groups.get(flow.local.port)
+        return self._router.plan.group_of(flow.local.port, flow.client.host)
 
     async def connect_flow(self, flow: Flow) -> None:
         if (group := self.group(flow)) is None:

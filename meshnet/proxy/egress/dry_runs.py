@@ -39,7 +39,7 @@ from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.egress.lookups import Lookups
 from meshnet.proxy.egress.routes import Router
-from meshnet.proxy.egress.usage import RESET_REQUEST
+from meshnet.proxy.egress.usage import RESET_REQUEST, SUSPEND_REQUEST
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender, SenderRouting
 from meshnet.proxy.upstream.quick_connect import literal_endpoint
@@ -131,13 +131,20 @@ class DryRuns:
         with client, debug.suppress(OSError, ValueError):
             client.setblocking(False)
             while message := await loop.sock_recv(client, MAX_MESSAGE_BYTES):
-                is_reset = message == RESET_REQUEST
-                answer = self._reset() if is_reset else await self._answer(_parse_question(message))
+                answer = await self._obey(message)
                 client.send(json.dumps(answer).encode())
                 await asyncio.sleep(0)  # real connections go on meanwhile
 
+    async def _obey(self, message: bytes) -> object:
+        if message == RESET_REQUEST:
+            return self._reset()
+        if message.startswith(SUSPEND_REQUEST):
+            self._router.plan.suspend(int(message.removeprefix(SUSPEND_REQUEST)))
+            return True
+        return await self._answer(_parse_question(message))
+
     async def _answer(self, question: Question) -> Answer:
-        group = self._router.plan.groups.get(question.proxy_port)
+        group = self._router.plan.group_of(question.proxy_port, question.client)
         if group is None:
             return Answer(f"the proxy has no rules for port {question.proxy_port}")
         if question.rule:

@@ -62,7 +62,7 @@ class Lookups(Site):
         plan = self._router.plan
         self.names = self._router.names
         self.configured_resolver = plan.resolvers.get("")
-        rules = (rule for group in plan.groups.values() for spec in group.specs for rule in spec.rules)
+        rules = (rule for group in plan.examples() for spec in group.specs for rule in spec.rules)
         answered = self.through_upstream.answered
         answered.table = self.names
         answered.protects_rule = any(map(_rejects_some_addresses, rules))
@@ -77,7 +77,7 @@ class Lookups(Site):
 
     def asker(self, port: int, client: Endpoint, resolver: Endpoint, transport: Transport) -> Asker:
         """Return the client that reached one of the proxy's ports. Raises OSError."""
-        if (group := self._router.plan.groups.get(port)) is None:
+        if (group := self._router.plan.group_of(port, client.host)) is None:
             raise ConnectionAbortedError("its rules were removed")
         key = group, client.host, resolver, transport, self._router.identify(group, client, resolver, transport)
         if (asker := self._askers.get(key)) is None:
@@ -285,4 +285,4 @@ def _is_cut_off(way: WayOut, asker: Asker) -> bool:
 
 def _note_keys(group: SenderGroup, client: str, sender: Sender | None, name: str) -> tuple[str, str]:
     identity = (sender and sender.origin.uid) if group.is_local else client
-    return f"client {group.port} {identity}", f"name {group.port} {name}"
+    return f"client {group.key} {identity}", f"name {group.key} {name}"

@@ -18,7 +18,7 @@ def reset_outdated(proxy: Proxy, router: Router) -> int:
 
 
 def _is_outdated(connection: Connection, router: Router) -> bool:
-    group = router.plan.groups.get(connection.client_socket.getsockname()[1])
+    group = router.plan.group_of(connection.client_socket.getsockname()[1], connection.client.host)
     if group is None or router.lookups.takes(group, connection.destination):
         return group is None
     try:

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import mmap
 import pickle
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import accumulate, pairwise
 
-from meshnet.core.model.cidr import Cidr
+from meshnet.core.model.cidr import Cidr, Family, parse_address
 from meshnet.core.model.name_policy import SenderGroup
 from meshnet.core.model.proxy_address import ProxyAddress
+from meshnet.core.model.rule_table import SharedPort
 from meshnet.proxy.original_destination import Endpoint
+
+SUSPEND_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class EgressPlan:
     """The policy that the supervisor sends to its workers.
 
-    ``groups`` is by port. ``upstreams`` has the reason instead of an upstream that can't be used.
+    ``groups`` and ``shared`` are by port. ``shared_examples`` has groups of the shared ports with all their rules.
+    ``upstreams`` has the reason instead of an upstream that can't be used.
 
     ``revision`` changes with the rules, but not with the content of their lists.
     ``selects_by_source``: some rule has ``from.cidrs``, so a client may have other rules in its other family.
@@ -31,6 +37,26 @@ class EgressPlan:
     revision: str = ""
     selects_by_source: bool = False
     resolvers: Mapping[str, Endpoint] = field(default_factory=dict)
+    shared: Mapping[int, SharedPort] = field(default_factory=dict)
+    shared_examples: tuple[SenderGroup, ...] = ()
+    suspended_until: dict[int, float] = field(default_factory=dict)
+
+    def suspend(self, port: int) -> None:
+        """Serve nobody on a port until the next plan, or for a while if the change fails and none comes."""
+        self.suspended_until[port] = time.monotonic() + SUSPEND_SECONDS
+
+    def group_of(self, port: int, client: str) -> SenderGroup | None:
+        """Return the group of the client with this address on one of the proxy's ports, or None if it has no rules."""
+        if port in self.suspended_until and time.monotonic() < self.suspended_until[port]:
+            return None
+        shared = self.shared.get(port)
+        if shared is None:
+            return self.groups.get(port)
+        return shared.group_at(*_parse_client(client))
+
+    def examples(self) -> tuple[SenderGroup, ...]:
+        """Return groups that together have every rule."""
+        return (*self.groups.values(), *self.shared_examples)
 
     def pack(self) -> bytes:
         """Return the content of a file for ``map``: the sizes of its parts, the plan, and then each list of domains."""
@@ -48,6 +74,11 @@ class EgressPlan:
         data, *lists = (memoryview(file)[start:end] for start, end in pairwise(offsets))
         plan: EgressPlan = pickle.loads(data, buffers=lists)  # noqa: S301 (the supervisor's)
         return plan
+
+
+@lru_cache(maxsize=1024)
+def _parse_client(host: str) -> tuple[Family, int]:
+    return parse_address(host.partition("%")[0])
 
 
 Plan = EgressPlan  # deprecated

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.core.model.decision import Decision, Verdict, decide
 from meshnet.core.model.errors import NotAllowed
-from meshnet.core.model.name_policy import NameRule, SenderGroup
+from meshnet.core.model.name_policy import SenderGroup
 from meshnet.core.model.ports import Transport
 from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.egress.lookups import Lookups
@@ -48,19 +48,16 @@ class Router(BaseRouter):
         self.plan = plan
         self.lookups.follow_plan()
         self.upstream_ports = {upstream.port for upstream in plan.upstreams.values() if not isinstance(upstream, str)}
-        groups = plan.groups.values()
+        groups = plan.examples()
         lists = {rule.upstreams for group in groups for spec in group.specs for rule in spec.rules if rule.via}
         self.upstreams.follow({name: plan.upstreams[name] for via in lists for name in via if name in plan.upstreams})
         self._replaceable = {name for via in lists for name in via} - {via[-1] for via in lists}
-        self._lists_addresses = {group.port for group in groups if any(map(_proxies_listed_addresses, group.rules))}
-        rules = [(group.port, rule) for group in groups for spec in group.specs_with_names for rule in spec.rules]
-        self._rejects_names = {port for port, rule in rules if rule.action == "reject" and _takes_names(rule)}
 
     def decide(self, group: SenderGroup, name: str | None, destination: Endpoint, transport: Transport, /) -> Decision:
         if name is not None:
             return decide(group, name, None, destination.port, transport, destination.family)
         # A rule for ``any`` gets only remote addresses from the kernel, which saves asking for the route.
-        address = locate(destination.host) if group.port in self._lists_addresses else as_remote(destination.host)
+        address = locate(destination.host) if group.proxies_listed_addresses else as_remote(destination.host)
         decision = decide(group, None, address, destination.port, transport)
         return Decision(REJECT, decision.rule, refusal=NO_RULE) if decision.verdict is KERNEL else decision
 
@@ -101,14 +98,14 @@ class Router(BaseRouter):
         name = site.name if is_name(site.name) else None
         address = None if is_name(site.host) else as_remote(site.host)
         family = Endpoint(site.host, site.port).family
-        for group in self.plan.groups.values():
+        for group in self.plan.examples():
             decision = decide(group, name, address, site.port, "tcp", family)
             if decision.verdict is not REJECT and via in upstreams_of(decision):
                 return True
         return False
 
     def checks_server_names(self, group: SenderGroup) -> bool:
-        return group.port in self._rejects_names
+        return group.rejects_names
 
     def check_server_name(self, route: Route, name: str) -> None:
         """Raise NotAllowed if the rules reject a server name, which may be another site on the same address."""
@@ -119,11 +116,3 @@ class Router(BaseRouter):
         rule = decide(route.group, name, address, destination.port, "tcp", destination.family, is_claimed=True).rule
         if rule and rule.action == "reject" and not is_short_form(route.group, name, route.name):
             raise NotAllowed(f"{rule.label} rejects the {describe_site(name)}", rule.label)
-
-
-def _proxies_listed_addresses(rule: NameRule) -> bool:
-    return rule.action == "proxy" and (rule.destinations.own or rule.lists_addresses)
-
-
-def _takes_names(rule: NameRule) -> bool:
-    return bool(rule.domains or rule.destinations.remote) and "tcp" in (rule.transports or ("tcp",))

@@ -45,12 +45,16 @@ class EgressAdmitter(Admitter):
         local = endpoint_from_sockaddr(client_socket.getsockname())
         original = original_destination(client_socket)
         was_redirected = original is not None and original[:2] not in (local[:2], client[:2])
-        destination = original if was_redirected and listener.port in self._router.plan.groups else None
+        has_rules = self._router.plan.group_of(listener.port, client.host) is not None
+        destination = original if was_redirected and has_rules else None
         return self._open.add(listener, client_socket, client, local, destination)
 
     def start(self, listener: Listener, connection: Connection, /) -> None:
         router = self._router
-        group = self._router.plan.groups[listener.port]
+        group = router.plan.group_of(listener.port, connection.client.host)
+        if group is None:
+            self._open.close_with_reset(connection)
+            return
         if router.lookups.takes(group, connection.destination):
             connection.kind = "lookup"
             connection.connect_task = asyncio.create_task(self._serve_queries(connection, group.port))

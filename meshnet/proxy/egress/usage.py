@@ -11,6 +11,8 @@ from typing import Any
 from meshnet.proxy.events.event import Attempt, Event
 
 RESET_REQUEST = b"reset"
+SUSPEND_REQUEST = b"suspend "
+"""Is followed by the number of a port that is about to get other clients."""
 HEALTH_PREFIX = "proxy-"
 """With the name of its spec, this names a worker's health socket."""
 

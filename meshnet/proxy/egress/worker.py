@@ -105,7 +105,7 @@ class Worker:
             lookups = router.lookups
             if updates.admissions is not None:
                 lookups.real_answers = lookups.real_answers or RealAnswers(updates.admissions, log)
-                lookups.real_answers.follow(router.plan.groups)
+                lookups.real_answers.follow(router.plan.examples(), router.plan.group_of)
 
         def use_plan(fds: Sequence[int]) -> None:
             earlier = updates.sockets

@@ -3,6 +3,9 @@
 A change often runs in another process than the supervisor, which may be busy. So that process opens the listeners
 itself, and sends them to the supervisor's inbox, a Unix socket. They stay open while they wait there, and so do their
 first connections and datagrams.
+
+Rarely, a port passes to other clients. The workers then stop serving it first, or those clients would have the
+previous ones' rules until the new plan arrives.
 """
 
 from __future__ import annotations
@@ -19,9 +22,11 @@ from typing import NamedTuple
 
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import Family
-from meshnet.core.model.errors import MeshnetError, ToolError
+from meshnet.core.model.errors import MeshnetError, SpecError, ToolError
 from meshnet.host import store
 from meshnet.host.applied_specs import Update, use_own_proxy
+from meshnet.host.locks import is_claimed
+from meshnet.host.stored_facts import stored_policy
 from meshnet.proxy.listener import IP_FREEBIND, LOOPBACK, create_listener
 from meshnet.proxy.udp import sockets
 
@@ -66,16 +71,35 @@ def listen_early(update: Update) -> None:
     if not use_own_proxy(update.specs):
         return
     namespace = update.session.namespace
+    _suspend_reassigned_ports(update)
     files = {entry.name: entry.path for entry in update.kept} | {spec.name: spec.source.file for spec in update.new}
     for name, proxy in update.combined.policy.proxies.items():
         owners: list[str | Path] = [name]
         if files.get(name):
             owners.append(Path(files[name]).parent)
-        ports = [Port(group.port, group.is_local) for group in proxy.groups()]
+        ports = [Port(number, is_local) for number, is_local in proxy.ports().items()]
         with contextlib.suppress(OSError), _datagram_socket() as sender:
             if store.is_private(store.DIRECTORY.parent) and any(_connect(sender, namespace, owner) for owner in owners):
                 for start in range(0, len(ports), PORTS_PER_MESSAGE):
                     _send_ports(sender, namespace, ports[start : start + PORTS_PER_MESSAGE])
+
+
+def _suspend_reassigned_ports(update: Update) -> None:
+    namespace = update.session.namespace
+    proxies = update.combined.policy.proxies
+    if not any(entry.name in proxies and is_claimed(namespace, entry.name) for entry in update.before.specs):
+        return
+    try:
+        previous = stored_policy(namespace, update.before.specs).proxies
+    except SpecError:  # no proxy can have a plan for them
+        return
+    for name in proxies.keys() & previous.keys():
+        old_names = previous[name].listeners.names
+        new_names = proxies[name].listeners.names
+        if ports := [port for port in new_names.keys() & old_names.keys() if new_names[port] != old_names[port]]:
+            from meshnet.host.relayed_connections import suspend_ports
+
+            suspend_ports(namespace, name, ports)
 
 
 def _send_ports(sender: socket.socket, namespace: Namespace, ports: Iterable[Port]) -> None:

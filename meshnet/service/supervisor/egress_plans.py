@@ -33,12 +33,25 @@ class PackedPlan:
 
 
 def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwords: Passwords) -> PackedPlan:
+    """Return the result of ``build_plan`` as the supervisor keeps it."""
+    plan = build_plan(policy, name, directories, passwords)
+    return PackedPlan(
+        plan.pack(),
+        tuple(Port(number, is_local) for number, is_local in policy.proxies[name].ports().items()),
+        plan.synthetic,
+        tuple(problem for problem in plan.upstreams.values() if isinstance(problem, str)),
+        any(group.admits for group in plan.examples()),
+    )
+
+
+def build_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwords: Passwords) -> EgressPlan:
     """Return the plan for one spec's proxy. ``directories`` has the folder of each spec.
 
     An upstream whose password can't be read is unusable, and the others still work.
     """
     spec = policy.hosts[name]
-    groups = policy.proxies[name].groups()
+    proxy = policy.proxies[name]
+    groups = proxy.groups()
     upstreams: dict[str, ProxyAddress | str] = {}
     for key, (owner, upstream) in policy.upstreams(name).items():
         try:
@@ -49,20 +62,15 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
     rules = [host_document(host).get("rules") for host in policy.hosts.values() if host.name in counted]
     revision = hashlib.sha256(json.dumps(rules).encode()).hexdigest()
     by_source = any(rule.senders.cidrs for host in policy.hosts.values() for rule in host.rules)
-    plan = EgressPlan(
-        {group.port: group for group in groups},
+    return EgressPlan(
+        proxy.listeners.groups,
         upstreams,
         spec.names.cidrs,
         revision,
         by_source,
         _resolvers(policy, name),
-    )
-    return PackedPlan(
-        plan.pack(),
-        tuple(Port(group.port, group.is_local) for group in groups),
-        spec.names.cidrs,
-        tuple(problem for problem in upstreams.values() if isinstance(problem, str)),
-        any(group.admits for group in groups),
+        proxy.listeners.shared,
+        tuple(group for group in groups if group.port in proxy.listeners.shared),
     )
 
 

@@ -76,14 +76,13 @@ def _has_tproxy_for_other_hosts(lists: Sequence[CaptureList]) -> bool:
 
 def _require_separate_ports(lists: Sequence[CaptureList]) -> None:
     """Raise SpecError if a port of one spec's own proxy also gets another spec's traffic."""
-    own = {capture.port: spec.name for spec in lists for capture in spec.captures if capture.is_own_proxy}
-    if not own:
-        return
-    for spec in lists:
-        for capture in spec.captures:
-            owner = own.get(capture.port) if capture.is_proxied else None
-            if owner is not None and (owner != spec.name or not capture.is_own_proxy):
-                message = f"{capture.origin} of {spec.name} uses port {capture.port}, like the proxy of {owner}"
+    proxied = [(spec.name, capture) for spec in lists for capture in spec.captures if capture.is_proxied]
+    owners = {port: name for name, capture in proxied if capture.is_own_proxy for port in capture.ports}
+    for name, capture in proxied:
+        for port in capture.ports & owners.keys():
+            owner = owners[port]
+            if owner != name or not capture.is_own_proxy:
+                message = f"{capture.origin} of {name} uses port {port}, like the proxy of {owner}"
                 raise SpecError(message, f"set proxy.ports in {owner} to another range, such as 65000-65100")
 
 

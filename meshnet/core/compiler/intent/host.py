@@ -6,11 +6,13 @@ and containers, and keywords such as ``private``, become numbers here.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from meshnet.core.compiler.intent.name_captures import name_captures
 from meshnet.core.compiler.intent.own_proxy import OwnProxy, name_rules
 from meshnet.core.compiler.intent.real_addresses import admitting_captures, with_admissions
-from meshnet.core.compiler.intent.sender_groups import EVERYONE, SenderGroups, SpecPolicy
+from meshnet.core.compiler.intent.sender_groups import SenderGroups
+from meshnet.core.compiler.intent.sender_table import DIRECTIONS, EVERYONE, SenderTable, SpecPolicy
 from meshnet.core.model.attached import neighbour_networks
 from meshnet.core.model.captures import Addresses, Capture, CaptureList, Destinations, ReturnPath, Selector
 from meshnet.core.model.cidr import LINK_LOCAL, MULTICAST, PRIVATE_CIDRS, Cidr, Family
@@ -39,10 +41,36 @@ EVERYWHERE = Addresses.of(Cidr(family, 0, 0) for family in FAMILIES)
 def host_captures(spec: HostSpec, facts: Facts, proxy: OwnProxy | None = None) -> CaptureList:
     """Return the spec's rules as captures. Raises SpecError if ``facts`` lacks one of its users or groups."""
     if not spec.uses_own_proxy:
+        return rule_captures(spec, facts, None)
+    proxy = proxy or own_proxy(spec, facts)
+    captures = rule_captures(spec, facts, proxy)
+    return with_names(captures, [captures], {spec.name: spec}, sender_tables([spec_policy(spec, facts)]), proxy)
+
+
+def with_names(
+    spec: CaptureList,
+    lists: Sequence[CaptureList],
+    hosts: Mapping[str, HostSpec],
+    tables: Sequence[SenderTable],
+    proxy: OwnProxy | None,
+) -> CaptureList:
+    """Complete one of the ``lists`` from ``rule_captures``, with its captures for names and its proxy's ports."""
+    captures = name_captures(spec, lists, hosts, tables)
+    captures += spec.captures
+    if proxy:
+        captures = [proxy.with_listener(capture) for capture in captures]
+    return replace(spec, captures=tuple(captures))
+
+
+def sender_tables(policies: Sequence[SpecPolicy]) -> list[SenderTable]:
+    return [SenderTable(policies, direction) for direction in DIRECTIONS]
+
+
+def rule_captures(spec: HostSpec, facts: Facts, proxy: OwnProxy | None) -> CaptureList:
+    """Return the captures of the spec's rules alone. If any spec has a proxy, they need ``with_names``."""
+    if proxy is None:
         written = written_captures(spec, facts)
         return replace(written, captures=tuple(_sparing_vpns(written.captures, facts)))
-    if proxy is None:
-        proxy = own_proxy(spec, facts)
     captures = tuple(_sparing_vpns(proxy.captures(), facts))
     own_traffic = Capture(Selector("out", users=((PROXY_ID, PROXY_ID),)), "direct", "proxy.own")
     return CaptureList(
@@ -87,7 +115,7 @@ def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), a
     for captures in filter(None, written):
         own = (rule for rule in admitting if rule.origin == captures[0].origin)
         captures += [capture for rule in own for capture in admitting_captures(rule, captures)]
-    return OwnProxy(spec, written, SenderGroups(policy, others, avoid))
+    return OwnProxy(spec, written, SenderGroups(spec, sender_tables([policy, *others]), avoid))
 
 
 def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
@@ -104,10 +132,10 @@ def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
 def _captures_by_rule(spec: HostSpec, facts: Facts) -> list[list[Capture]]:
     if unknown := list(_unknown_names(spec, facts)):
         raise SpecError(unknown)
-    return [list(_rule_captures(rule, f"rules[{index}]", facts)) for index, rule in enumerate(spec.rules)]
+    return [list(_captures_of_rule(rule, f"rules[{index}]", facts)) for index, rule in enumerate(spec.rules)]
 
 
-def _rule_captures(rule: HostRule, origin: str, facts: Facts) -> Iterator[Capture]:
+def _captures_of_rule(rule: HostRule, origin: str, facts: Facts) -> Iterator[Capture]:
     hairpin = _hairpin(rule, facts)
     for selector in _selectors(rule, facts):
         if not rule.to.interfaces:

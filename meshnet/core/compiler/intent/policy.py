@@ -7,14 +7,20 @@ under its own rule.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from meshnet.core.compiler.intent.host import EVERYWHERE, host_captures, own_proxy, spec_policy
-from meshnet.core.compiler.intent.own_proxy import DNS_ORIGIN, NAMES_ORIGIN, TCP_AND_UDP, OwnProxy
-from meshnet.core.compiler.intent.sender_groups import Key, SpecPolicy
-from meshnet.core.compiler.intent.sender_overlap import common_senders
-from meshnet.core.model.captures import Addresses, Capture, CaptureList, Destinations, Selector
+from meshnet.core.compiler.intent.host import (
+    EVERYWHERE,
+    own_proxy,
+    rule_captures,
+    sender_tables,
+    spec_policy,
+    with_names,
+)
+from meshnet.core.compiler.intent.own_proxy import OwnProxy
+from meshnet.core.compiler.intent.sender_table import Key, SpecPolicy
+from meshnet.core.model.captures import Addresses, CaptureList, Destinations, Selector
 from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import HostSpec
@@ -36,18 +42,20 @@ class Policy:
         self.proxies: dict[str, OwnProxy] = {}
         self._interception = interception
         self._facts = facts
+        self._specs: list[SpecPolicy] = []
         served = [host for host in self.hosts.values() if host.uses_own_proxy]
         if not served:
             return
         specs = [spec_policy(host, facts) for host in self.hosts.values()]
         if interception:
             specs.append(_interception_policy(interception))
+        self._specs = specs
         used_ports: frozenset[int] = frozenset()
         for host in served:
             others = [spec for spec in specs if spec.host is not host]
             proxy = own_proxy(host, facts, others, used_ports)
             self.proxies[host.name] = proxy
-            used_ports |= {group.port for group in proxy.groups()}
+            used_ports |= frozenset(proxy.ports())
 
     def upstreams(self, name: str) -> dict[str, tuple[HostSpec, Upstream]]:
         """Return the upstreams that one spec's proxy may use, each with its spec, by the ``via`` of its rules."""
@@ -61,14 +69,19 @@ class Policy:
                     upstreams[via] = (host, upstream)
         return upstreams
 
+    def senders(self) -> list[Selector]:
+        """Return the senders of every rule that a proxy may have to apply."""
+        return [selector for spec in self._specs for selector in chain.from_iterable(spec.selectors.values())]
+
     def capture_lists(self) -> list[CaptureList]:
         """Return the captures of the hosts in the order of their names, and then those of the ``Interception``."""
-        lists = [host_captures(host, self._facts, self.proxies.get(name)) for name, host in self.hosts.items()]
+        lists = [rule_captures(host, self._facts, self.proxies.get(name)) for name, host in self.hosts.items()]
         if self._interception:
             lists.append(self._interception)
         if not self.proxies:
             return lists
-        return [_with_names_exempt(captures, lists) for captures in lists]
+        tables = sender_tables(self._specs)
+        return [with_names(spec, lists, self.hosts, tables, self.proxies.get(spec.name)) for spec in lists]
 
 
 def _vias_of_other_specs(proxy: OwnProxy) -> Iterator[str]:
@@ -77,59 +90,6 @@ def _vias_of_other_specs(proxy: OwnProxy) -> Iterator[str]:
         if group.uses_names:
             for rule in chain.from_iterable(group.others):
                 yield from rule.upstreams
-
-
-def _with_names_exempt(spec: CaptureList, lists: Sequence[CaptureList]) -> CaptureList:
-    """Let a spec's ``reject`` pass the synthetic addresses that another spec's proxy takes. It judges the real ones."""
-    start = _end_of_name_captures(spec)
-    name_captures = spec.captures[:start]
-    rule_captures = spec.captures[start:]
-    acting = [capture for capture in rule_captures if capture.action != "direct"]
-    exemptions: list[Capture] = []
-    for names in _synthetic_traffic(other for other in lists if other is not spec):
-        meeting = [capture for capture in acting if _may_meet(capture.selector, names)]
-        # Another program's proxy for the same addresses stays an overlap, which ``apply`` reports.
-        if meeting and all(capture.action == "reject" or capture.is_own_proxy for capture in meeting):
-            origin = NAMES_ORIGIN if spec.is_host else meeting[0].origin
-            exemptions += (Capture(selector, "reject", origin) for selector in _never_redirected(names, lists))
-            exemptions.append(Capture(names, "direct", origin))
-    return replace(spec, captures=(*name_captures, *dict.fromkeys(exemptions), *rule_captures))
-
-
-def _end_of_name_captures(spec: CaptureList) -> int:
-    """Return the index after the captures for DNS and synthetic addresses, which come first."""
-    end = 0
-    for index, capture in enumerate(spec.captures):
-        if capture.origin in (DNS_ORIGIN, NAMES_ORIGIN):
-            end = index + 1
-    return end
-
-
-def _synthetic_traffic(specs: Iterable[CaptureList]) -> Iterator[Selector]:
-    """Yield the connections to synthetic addresses that these specs send to their proxies."""
-    for spec in specs:
-        for capture in spec.captures:
-            if capture.origin == NAMES_ORIGIN and capture.is_own_proxy:
-                yield capture.selector
-
-
-def _may_meet(selector: Selector, names: Selector) -> bool:
-    """Return whether a selector may match a connection to the synthetic addresses in ``names``."""
-    assert names.destinations is not None
-    if not common_senders(names, selector):
-        return False
-    destinations = selector.destinations or Destinations(EVERYWHERE)
-    if destinations.remote:
-        return True
-    synthetic = names.destinations.listed
-    return synthetic - destinations.listed != synthetic
-
-
-def _never_redirected(names: Selector, lists: Sequence[CaptureList]) -> Iterator[Selector]:
-    """Yield the part of ``names`` that belongs to each spec's ``proxy``."""
-    for exempt in (capture.selector for spec in lists for capture in spec.proxy):
-        if common := common_senders(names, exempt):
-            yield replace(common, marks=exempt.marks, transports=TCP_AND_UDP, destinations=names.destinations)
 
 
 def _interception_policy(spec: CaptureList) -> SpecPolicy:

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 
-from meshnet.core.compiler.intent.sender_groups import EVERYONE, Key, SpecPolicy
 from meshnet.core.compiler.intent.sender_overlap import common_senders
+from meshnet.core.compiler.intent.sender_table import EVERYONE, Key, SpecPolicy
 from meshnet.core.model.captures import Addresses, Capture, Destinations
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.intent import Intent

@@ -1,200 +1,232 @@
-"""Split the senders of one spec's proxy into groups that the same rules of all specs select, and give each a port.
+"""Choose the listener of one spec's proxy for each sender. The port tells the proxy which rules of all specs apply.
 
-A port is a checksum of the ``from`` keys that tell its group from the others, so it stays the same while other rules,
-specs and containers change.
+Senders that the same rules select are a group, and each group has a port, unless its traffic never reaches the proxy.
+But any MAC address can have any IP address, so rules for devices of both kinds multiply the groups. If there are many,
+the kernel therefore tells apart only what the proxy can't see, and groups that differ in their address share a port.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
 from typing import NamedTuple
 
+from meshnet.core.compiler.intent.listener_ports import assign_ports, port_range, too_few_ports
 from meshnet.core.compiler.intent.sender_overlap import common_senders
-from meshnet.core.model.captures import Selector
-from meshnet.core.model.errors import SpecError
-from meshnet.core.model.host_spec import HostSpec, Senders
-from meshnet.core.model.name_policy import NameRule, Rules, SenderGroup, qualified, uses_names
-from meshnet.core.model.own_proxy import PROXY_PORTS
+from meshnet.core.compiler.intent.sender_table import EVERYONE as EVERYONE
+from meshnet.core.compiler.intent.sender_table import Key as Key
+from meshnet.core.compiler.intent.sender_table import Row, SenderTable
+from meshnet.core.compiler.intent.sender_table import Selectors as Selectors
+from meshnet.core.compiler.intent.sender_table import SpecPolicy as SpecPolicy
+from meshnet.core.compiler.meaning import leaf_of
+from meshnet.core.model.captures import Direction, Selector, SenderTree
+from meshnet.core.model.flow import Flow
+from meshnet.core.model.host_spec import HostSpec
+from meshnet.core.model.name_policy import NameRule, SenderGroup, qualified
+from meshnet.core.model.rule_table import ProxyRules, SharedPort, SourceClass, name_server, rows_of
+from meshnet.core.model.sender_tree import SENDER_FIELDS
 from meshnet.core.model.value import replace
 
-MAX_REGIONS = 128
-MAX_SHARED_REGIONS = 1024
-"""The limit once the other specs have split the senders too."""
-
-Key = Senders | Selector
-"""A rule's ``from``, or the senders of an ``Interception``'s capture."""
-
-Selectors = Mapping[Key, Sequence[Selector]]
-
-EVERYONE = Senders()
-
-
-class SpecPolicy(NamedTuple):
-    """One spec's rules with their senders. ``host`` is None for an ``Interception``."""
-
-    name: str
-    host: HostSpec | None
-    rules: Sequence[tuple[Key, NameRule]]
-    selectors: Selectors
-
-    def rules_for(self, senders: frozenset[Key]) -> Rules:
-        return tuple(rule for key, rule in self.rules if applies(key, senders))
-
-
-class Region(NamedTuple):
-    """Some senders, and the ``from`` keys that select them unless an earlier region has them."""
-
-    selector: Selector
-    senders: frozenset[Key]
+KERNEL_FIELDS = tuple(field for field in SENDER_FIELDS if field != "sources")
+MAX_GROUPS = 128
+"""Up to this many groups have a port each. It is the one that earlier releases gave them, whose proxy may still run."""
 
 
 class SenderGroups:
-    """The regions and groups of a ``Host``. Ports in ``avoid`` are the last choice. Raises SpecError.
+    """The listeners of a ``Host``'s proxy. Ports in ``avoid`` are the last choice. Raises SpecError.
 
-    ``name_servers`` has the spec whose proxy answers each group's DNS, if any does.
+    ``trees`` lead each sender to its port, or to 0. A port is in ``groups`` if all its senders have the same rules, and
+    otherwise in ``shared``. ``names`` says whom each port is for, in words that outlast a change.
     """
 
-    def __init__(self, own: SpecPolicy, others: Iterable[SpecPolicy], avoid: Collection[int]) -> None:
-        assert own.host is not None
-        self._spec = own.host
-        self._avoid = avoid
-        specs = [own, *map(_seen_from_outside, others)]
-        self.regions: list[Region] = []
-        self.groups: dict[frozenset[Key], SenderGroup] = {}
-        self.name_servers: dict[frozenset[Key], HostSpec | None] = {}
-        foreign: dict[Key, Sequence[Selector]] = {}
-        for spec in specs[1:]:
-            foreign |= {key: selectors for key, selectors in spec.selectors.items() if key not in own.selectors}
-        port_keys: dict[frozenset[Key], frozenset[Key]] = {}
-        for region in self._own_regions(own):
-            parts = self._split_all([region], foreign, own.selectors, MAX_SHARED_REGIONS, len(self.regions))
-            self.regions += parts
-            # A key that selects the whole region tells none of its parts apart, so it must not change their ports.
-            shared = parts[-1].senders - region.senders
-            for part in reversed(parts):
-                port_keys.setdefault(part.senders, part.senders - shared)
-        for senders, keys in port_keys.items():
-            self._add_group(specs, senders, self._free_port(keys))
+    def __init__(self, spec: HostSpec, tables: Sequence[SenderTable], avoid: Collection[int]) -> None:
+        self.groups: dict[int, SenderGroup] = {}
+        self.shared: dict[int, SharedPort] = {}
+        self.trees: dict[Direction, SenderTree] = {}
+        sides = [_find_listeners(spec, table) for table in tables]
+        self._sides = {side.direction: side for side in sides}
+        names = [side.name(listener) for side in sides for listener in side.listeners]
+        self.names = dict(zip(assign_ports(spec, names, avoid), names, strict=True))
+        ports = iter(self.names)
+        for side in sides:
+            self._add(side, {listener: next(ports) for listener in side.listeners})
 
-    def _add_group(self, specs: Sequence[SpecPolicy], senders: frozenset[Key], port: int) -> None:
-        rules = [spec.rules_for(senders) for spec in specs]
-        server = _name_server(specs, rules)
-        self.name_servers[senders] = server
-        selectors = tuple(region.selector for region in self.regions if region.senders == senders)
-        is_local = selectors[0].direction == "out"
-        is_elsewhere = server is not None and server is not self._spec
-        others = tuple(filter(None, rules[1:]))
-        self.groups[senders] = SenderGroup(port, is_local, rules[0], others, selectors, is_elsewhere)
+    def _add(self, side: _Listeners, ports: dict[_Listener, int]) -> None:
+        self.trees[side.direction] = side.tree(ports)
+        for listener, port in ports.items():
+            mask = side.listeners[listener]
+            if listener.is_shared:
+                self.shared[port] = SharedPort(port, side.rules, mask, side.selectors(mask, any_source=True))
+            else:
+                self.groups[port] = side.rules.group(port, mask, side.selectors(mask))
 
-    def _own_regions(self, own: SpecPolicy) -> list[Region]:
-        """Return the regions that the spec's own rules tell apart."""
-        selectors = dict(own.selectors)
-        served: dict[Key, Sequence[Selector]] = {}
-        regions: list[Region] = []
-        for key in dict.fromkeys(_senders_to_serve(self._spec)):
-            served[key] = selectors.pop(key, ())
-            parts = _reachable_regions(served[key], frozenset((key,)), served)
-            regions += self._split_all(parts, selectors, served, MAX_REGIONS, len(regions))
-        return regions
+    def group_of(self, flow: Flow) -> SenderGroup | None:
+        """Return the group of a flow's sender, or None if none of its traffic reaches the proxy."""
+        side = self._sides[flow.direction]
+        source = side.rules.source_class(flow.family, flow.source)
+        if not side.rules.serves(leaf_of(side.masks, flow) & source.mask):
+            return None
+        port = leaf_of(self.trees[flow.direction], flow)
+        return self.groups.get(port) or self.shared[port].group_of(source)
 
-    def _split_all(
-        self, parts: list[Region], selectors: Selectors, earlier: Selectors, limit: int, used: int
-    ) -> list[Region]:
-        """Split regions by each key of ``selectors``. The ``earlier`` keys have already split them.
-
-        Raises SpecError if they and the ``used`` ones exceed ``limit``.
-        """
-        earlier = dict(earlier)
-        for key, key_selectors in selectors.items():
-            if used + len(parts) <= limit:
-                parts = [part for region in parts for part in _split(region, key, key_selectors, earlier)]
-            earlier[key] = key_selectors
-        if used + len(parts) > limit:
-            subject = "`from`" if limit == MAX_REGIONS else "`from` in all specs"
-            problem = f"rules: with action: proxy or domains, {subject} may tell at most {limit} clients apart"
-            raise SpecError(f"{self._spec.name}: {problem}", "list clients with equal rules in one `from`")
-        return parts
-
-    def _free_port(self, keys: frozenset[Key]) -> int:
-        """Return the first unused port, starting at the checksum of a group's keys."""
-        ports = self._spec.proxy.ports or PROXY_PORTS
-        count = ports.last - ports.first + 1
-        taken = {group.port for group in self.groups.values()}
-        identity = " ".join([self._spec.name, *sorted(map(repr, keys))])
-        start = zlib.crc32(identity.encode())
-        for unwanted in (taken.union(self._avoid), taken):
-            for step in range(count):
-                port = ports.first + (start + step) % count
-                if port not in unwanted:
-                    return port
-        problem = f"{self._spec.name}: proxy.ports: each group of clients needs a port, and there are more than {count}"
-        raise SpecError(problem, "use a longer range")
+    @cached_property
+    def examples(self) -> tuple[SenderGroup, ...]:
+        """A group for each port, and further ones until every rule applies in one, and is reached if it can be."""
+        examples = list(self.groups.values())
+        # The rules of the examples so far, by whether this proxy answers their DNS.
+        all_applying = {False: 0, True: 0}
+        all_reached = {False: 0, True: 0}
+        for shared in self.shared.values():
+            table = shared.table
+            has_example = False
+            for source in table.sources:
+                mask = shared.mask & source.mask
+                if not table.serves(mask):
+                    continue
+                uses_names = name_server(table.specs, mask) is table.own
+                reached = sum(spec.reached(mask) for spec in table.specs)
+                shows_more = mask & ~all_applying[uses_names] or reached & ~all_reached[uses_names]
+                if (shows_more or not has_example) and (group := shared.group_of(source)):
+                    all_applying[uses_names] |= mask
+                    all_reached[uses_names] |= reached
+                    examples.append(group)
+                    has_example = True
+        return tuple(examples)
 
 
-def applies(key: Key, senders: frozenset[Key]) -> bool:
-    return key in senders or key == EVERYONE
+def _find_listeners(spec: HostSpec, table: SenderTable) -> _Listeners:
+    try:
+        sharing = _Listeners(spec, table, len(port_range(spec)), shares_ports=True)
+    except _TooMany:
+        raise too_few_ports(spec) from None
+    if any(listener.is_shared for listener in sharing.listeners):
+        with suppress(_TooMany):
+            return _Listeners(spec, table, MAX_GROUPS, shares_ports=False)
+    return sharing
 
 
-def _senders_to_serve(spec: HostSpec) -> Iterator[Senders]:
-    """Yield the ``from`` of each rule that may need the proxy. A ``direct`` name does if a later rule acts."""
-    has_exception = False
-    for rule in spec.rules:
-        if rule.action == "direct":
-            has_exception = has_exception or rule.to.has_domains
-        elif has_exception or rule.uses_own_proxy:
-            yield rule.senders
+class _TooMany(Exception):
+    """There are more listeners than their limit."""
+
+
+class _Listener(NamedTuple):
+    """Senders share a listener if the same ``rules`` can decide for them.
+
+    ``is_shared``: some of those rules apply only to some of the senders' addresses.
+    """
+
+    rules: int
+    is_shared: bool
+
+
+class _Listeners:
+    """The listeners for one direction. ``listeners`` has the rules that all senders of each have in common.
+
+    ``masks`` leads each sender to the rules that accept it in the fields that the kernel tests. Raises _TooMany.
+    """
+
+    def __init__(self, spec: HostSpec, table: SenderTable, limit: int, *, shares_ports: bool) -> None:
+        self.direction = table.everyone.direction
+        self.rules = _proxy_rules(spec, table)
+        self.listeners: dict[_Listener, int] = {}
+        self._limit = limit
+        self._fields = KERNEL_FIELDS if shares_ports else SENDER_FIELDS
+        self._shares_ports = shares_ports
+        self._table = table
+        self._by_mask: dict[int, _Listener | None] = {}
+        self._any_source = table.fields["sources"].unlisted
+        self._only_source = table.where(lambda row: replace(row.selectors[0], sources=None) == table.everyone)
+        self._relevant = table.where(lambda row: row.spec == spec.name or not row.is_trailing)
+        self.masks = table.tree(self._note, self._fields)
+        in_rule_order = sorted(self.listeners, key=lambda listener: [*rows_of(listener.rules), len(table.rows)])
+        self.listeners = {listener: self.listeners[listener] for listener in in_rule_order}
+
+    def tree(self, ports: dict[_Listener, int]) -> SenderTree:
+        def port_of(mask: int) -> int:
+            listener = self._by_mask[mask]
+            return ports[listener] if listener else 0
+
+        return self._table.tree(port_of, self._fields)
+
+    def _note(self, mask: int) -> int:
+        """Find the listener for a leaf of ``masks``, and return that leaf."""
+        if mask not in self._by_mask:
+            self._by_mask[mask] = self._add(mask & self._relevant)
+        if len(self.listeners) > self._limit:
+            raise _TooMany
+        return mask
+
+    def _add(self, mask: int) -> _Listener | None:
+        """Add the listener for the senders of one leaf of ``masks``. Return it, or None if they need none."""
+        deciding = set()
+        common = mask
+        for served in self._served_masks(mask):
+            deciding.add(served & ~self._hidden(served))
+            common &= served
+            if len(deciding) > 1:
+                break
+        if not deciding:
+            return None
+        if len(deciding) == 1:
+            listener = _Listener(deciding.pop(), is_shared=False)
+        else:
+            listener = _Listener(mask & ~self._hidden(mask & self._any_source), is_shared=True)
+            common = mask
+        self.listeners[listener] = self.listeners.get(listener, common) & common
+        return listener
+
+    def _served_masks(self, mask: int) -> Iterator[int]:
+        """Yield the rules for each source address with which such a sender can reach the proxy."""
+        masks = (mask & source.mask for source in self.rules.sources) if self._shares_ports else (mask,)
+        return filter(self.rules.serves, masks)
+
+    def _hidden(self, mask: int) -> int:
+        return sum(spec.hidden(mask) for spec in self.rules.specs)
+
+    def name(self, listener: _Listener) -> str:
+        """Return the text whose checksum is the listener's port."""
+        mask = self.listeners[listener]
+        if listener.is_shared:
+            return f"by source: {self._name(mask & ~self._only_source, any_source=True)}"
+        return self._name(mask)
+
+    def _name(self, mask: int, *, any_source: bool = False) -> str:
+        """Return the ``from`` keys that tell these senders from others. Another spec's key for all of them doesn't."""
+        own = mask & self.rules.own.all
+        keys = {row.key for row in self._rows(own)}
+        if mask != own:
+            senders = self.selectors(own, any_source=any_source)
+            keys.update(row.key for row in self._rows(mask & ~own) if not _includes(row.selectors, senders))
+        return " ".join(sorted(map(repr, keys - {EVERYONE})))
+
+    def selectors(self, mask: int, *, any_source: bool = False) -> tuple[Selector, ...]:
+        """Return the senders that all of these rules select."""
+        senders = [self._table.everyone]
+        rows = self._rows(mask & ~self._only_source if any_source else mask)
+        for selectors in {row.key: row.selectors for row in rows}.values():
+            if any_source:
+                selectors = [replace(selector, sources=None) for selector in selectors]
+            parts = (common_senders(sender, selector) for sender in senders for selector in selectors)
+            senders = list(filter(None, parts))
+        return tuple(senders)
+
+    def _rows(self, mask: int) -> list[Row]:
+        return [self._table.rows[index] for index in rows_of(mask)]
+
+
+def _includes(selectors: Sequence[Selector], senders: Sequence[Selector]) -> bool:
+    return all(any(common_senders(sender, selector) == sender for selector in selectors) for sender in senders)
+
+
+def _proxy_rules(spec: HostSpec, table: SenderTable) -> ProxyRules:
+    rules = tuple(row.rule if row.spec == spec.name else _with_spec(row.rule, row.spec) for row in table.rows)
+    field = table.fields["sources"]
+    listed = (SourceClass(value_class.selector.sources, value_class.mask) for value_class in field.classes)
+    sources = (SourceClass(None, field.unlisted), *listed)
+    return ProxyRules(rules, tuple(table.specs.values()), table.specs[spec.name], sources)
 
 
 def _with_spec(rule: NameRule, spec: str) -> NameRule:
     fallbacks = tuple(qualified(name, spec) for name in rule.fallbacks)
     return replace(rule, spec=spec, via=qualified(rule.via, spec), fallbacks=fallbacks)
-
-
-def _seen_from_outside(spec: SpecPolicy) -> SpecPolicy:
-    """Return the rules that can matter to another spec's proxy, with the name of their spec."""
-    rules = [(key, _with_spec(rule, spec.name)) for key, rule in spec.rules]
-    while rules and rules[-1][1].action == "direct":
-        rules.pop()
-    return spec._replace(rules=rules, selectors={key: spec.selectors[key] for key, _ in rules if key != EVERYONE})
-
-
-def _name_server(specs: Sequence[SpecPolicy], rules_by_spec: Sequence[Rules]) -> HostSpec | None:
-    """Return the spec whose proxy answers a group's DNS, or None if the group's rules use no names."""
-    candidates = []
-    for spec, rules in zip(specs, rules_by_spec, strict=True):
-        if spec.host and uses_names(rules):
-            candidates.append((spec.host, rules))
-    if not candidates:
-        return None
-    server, _ = min(candidates, key=_rank)
-    return server
-
-
-def _rank(server: tuple[HostSpec, Rules]) -> tuple[bool, bool, str]:
-    """Prefer the spec that relays. Only its own supervisor knows a password from the command line."""
-    spec, rules = server
-    has_private_password = any(upstream.user and not upstream.password_file for upstream in spec.upstreams)
-    return not has_private_password, all(rule.action != "proxy" for rule in rules), spec.name
-
-
-def _split(region: Region, key: Key, selectors: Sequence[Selector], earlier: Selectors) -> list[Region]:
-    """Return the parts of a region that ``key`` selects too, and then the region itself if anything is left."""
-    parts = [common for selector in selectors if (common := common_senders(region.selector, selector))]
-    if region.selector in parts:
-        return [Region(region.selector, region.senders | {key})]
-    return [*_reachable_regions(parts, region.senders | {key}, earlier), region]
-
-
-def _reachable_regions(parts: Sequence[Selector], senders: frozenset[Key], earlier: Selectors) -> list[Region]:
-    """Return a region for each part, unless it lies within an ``earlier`` key that it lacks.
-
-    That key's regions come first, so no packet would reach the part. Keeping it would double the rules for each of
-    several nested keys, such as a LAN, a subnet in it and a device in that.
-    """
-    regions = []
-    for part in parts:
-        lacked = (selector for key, selectors in earlier.items() if key not in senders for selector in selectors)
-        if not any(common_senders(part, selector) == part for selector in lacked):
-            regions.append(Region(part, senders))
-    return regions

@@ -57,7 +57,8 @@ def _bind_unjudged(draft: Draft, origin: str) -> None:
 def by_sender(spec: CaptureList, direction: Direction) -> list[Capture]:
     """Return the spec's bound captures, widened to all traffic of their senders through their interface."""
     bound = (capture for capture in spec.captures if capture.is_bound and capture.selector.direction == direction)
-    return [replace(capture, selector=_to_anywhere(capture.selector)) for capture in bound]
+    of_rules = (capture for capture in bound if not capture.selector.among)  # the others are their copies for DNS
+    return [replace(capture, selector=_to_anywhere(capture.selector)) for capture in of_rules]
 
 
 def _to_anywhere(selector: Selector) -> Selector:

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from itertools import takewhile
 
 from meshnet.core.compiler.common import TO_THIS_HOST
 from meshnet.core.compiler.draft import Draft
-from meshnet.core.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives
+from meshnet.core.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives, repeats_lists
+from meshnet.core.compiler.passes.selectors import generation as generation
+from meshnet.core.compiler.passes.sender_chains import Chain, Subchains, TreeWriter, go_to
 from meshnet.core.model import labels
-from meshnet.core.model.captures import Capture, CaptureList, Direction
+from meshnet.core.model.captures import Capture, CaptureList, Direction, Selector, SenderTree
 from meshnet.core.model.cidr import LINK_LOCAL, MULTICAST
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import CHAIN_PREFIX
-from meshnet.core.model.rule_id import cgroup_part, host_step
+from meshnet.core.model.rule_id import host_step
+from meshnet.core.model.sender_tree import after_tree
 from meshnet.core.rules.extensions.addresses import destination
 from meshnet.core.rules.extensions.admitted import Admitted
-from meshnet.core.rules.extensions.cgroup import InCgroup
 from meshnet.core.rules.extensions.connlabel import SetLabel
-from meshnet.core.rules.extensions.verdicts import Jump, Return
-from meshnet.core.rules.match import Match, Target
+from meshnet.core.rules.extensions.verdicts import Return
+from meshnet.core.rules.match import Target
 from meshnet.core.rules.program import SpecRule
 
 
@@ -51,31 +55,80 @@ class CaptureChain:
 
     def decide(self, captures: Sequence[Capture], name: str, step: str) -> None:
         """End the chain with the captures of the spec ``name``. The ids of its other rules start with ``step``."""
-        if any(capture.selector.destinations and capture.selector.destinations.remote for capture in captures):
-            self._split_destinations(captures, name, step)
+        if captures and (among := captures[0].selector.among):
+            self._decide_by_tree(among.tree, captures, name, step)
         else:
-            self._add(self._chain, captures, name, "everywhere")
+            self._fill(self._chain, captures, name, step, Return())
         self._draft.trim(self._chain)
 
-    def _split_destinations(self, captures: Sequence[Capture], name: str, step: str) -> None:
+    def _decide_by_tree(self, tree: SenderTree, captures: Sequence[Capture], name: str, step: str) -> None:
+        """Write captures of which the first ones, those for names, are each for one leaf of a tree.
+
+        Only their traffic goes through the tree, and then through the captures of its leaf. All that is left goes on
+        to the other captures.
+        """
+        draft = self._draft
+        origin = captures[0].origin
+        subchains = Subchains(self._chain)
+        for_leaves = list(takewhile(lambda capture: capture.selector.among, captures))
+
+        @cache
+        def chain_of(part: tuple[Capture, ...], then: Target) -> Target:
+            if not part:
+                return then
+            chain = subchains.new("DO")
+            self._fill(chain, part, name, step, then)
+            return go_to(draft, chain)
+
+        def leaf_target(leaf: int) -> Target:
+            own = (capture for capture in for_leaves if capture.selector.among and capture.selector.among.leaf == leaf)
+            return chain_of(tuple(map(after_tree, own)), to_others)
+
+        to_others = chain_of(tuple(captures[len(for_leaves) :]), Return())
+        new_fork = partial(subchains.new, "IF")
+        writer = TreeWriter(draft, new_fork, leaf_target, rule_id=f"{step}.senders", origin=origin, spec=name)
+        for traffic in dict.fromkeys(_wide_traffic(capture.selector) for capture in for_leaves):
+            for family, matches in alternatives(traffic, draft.facts):
+                draft.add(self._chain, f"{step}.names", matches, writer.target(tree), origin, family, name)
+        self._end(self._chain, to_others, origin, name, step)
+
+    def _fill(self, chain: Chain, captures: Sequence[Capture], name: str, step: str, then: Target) -> None:
+        """Add the captures to a chain. ``then`` is the target for the packets that none of them matches."""
+        if not captures:
+            return
+        scope: Scope = "everywhere"
+        if any(capture.selector.destinations and capture.selector.destinations.remote for capture in captures):
+            self._split_off_near(chain, captures, name, step, then)
+            scope = "remote"
+        self._add(chain, captures, name, scope)
+        self._end(chain, then, captures[0].origin, name, step)
+
+    def _split_off_near(self, chain: Chain, captures: Sequence[Capture], name: str, step: str, then: Target) -> None:
         """Give the destinations that ``any`` leaves out a chain of their own, so that other rules needn't test them."""
         draft = self._draft
-        table, chain = self._chain
-        near = (table, f"{chain}_OWN")
-        self._add(near, captures, name, "near")
-        leave = Jump(near[1], goto=True) if draft.trim(near) else Return()
         origin = next((capture for capture in captures if capture.action != "direct"), captures[0]).origin
-        draft.add(self._chain, f"{step}.own", [TO_THIS_HOST], leave, origin, spec=name)
-        draft.add(self._chain, f"{step}.broadcast", [TO_BROADCAST], leave, origin, 4, name)
+        table, far_name = chain
+        near = (table, f"{far_name}_OWN")
+        self._add(near, captures, name, "near")
+        self._end(near, then, origin, name, step)
+        leave = go_to(draft, near)
+        draft.add(chain, f"{step}.own", [TO_THIS_HOST], leave, origin, spec=name)
+        draft.add(chain, f"{step}.broadcast", [TO_BROADCAST], leave, origin, 4, name)
         for family in draft.families:
             on_link = destination((LINK_LOCAL[family], MULTICAST[family]))
-            draft.add(self._chain, f"{step}.on-link", [on_link], leave, origin, family, name)
-        self._add(self._chain, captures, name, "remote")
+            draft.add(chain, f"{step}.on-link", [on_link], leave, origin, family, name)
+
+    def _end(self, chain: Chain, then: Target, origin: str, name: str, step: str) -> None:
+        rules = self._draft.rules(chain)
+        is_reached = not rules or not _ends_chain(rules[-1])
+        if is_reached and then != Return():
+            self._draft.add(chain, f"{step}.rules", [], then, origin, spec=name)
 
     def _add(self, chain: tuple[TableName, str], captures: Iterable[Capture], name: str, scope: Scope) -> None:
         draft = self._draft
         rules = draft.rules(chain)
         for capture in captures:
+            start = len(rules)
             for family, matches in alternatives(capture.selector, draft.facts, scope):
                 if rules and _ends_chain(rules[-1]):
                     return
@@ -85,6 +138,15 @@ class CaptureChain:
                     label_id = f"{capture.selector.direction}.seal.admitted{generation(draft, matches)}"
                     draft.add(chain, label_id, matches, SetLabel(labels.ADMITTED), capture.origin, family, name)
                 draft.add(chain, rule_id, matches, target, capture.origin, family, name)
+            if repeats_lists(capture.selector):
+                draft.prefer_sets(chain, start)
+
+
+def _wide_traffic(selector: Selector) -> Selector:
+    """Return a selector that is quick to test, and includes this one: its ports, or else its destinations."""
+    if selector.ports:
+        return Selector(selector.direction, transports=("tcp", "udp"), ports=selector.ports)
+    return Selector(selector.direction, destinations=selector.destinations)
 
 
 def _ends_chain(rule: SpecRule) -> bool:
@@ -107,9 +169,3 @@ def capture_label(capture: Capture, name: str, kind: str = "rule") -> str:
     is_of_host = capture.origin.startswith(("rules[", "proxy."))
     label = host_step(kind, name, capture.origin.removeprefix("rules[")) if is_of_host else capture.origin
     return re.sub(r"[.\[]", "-", label.replace("]", ""))
-
-
-def generation(draft: Draft, matches: Iterable[Match]) -> str:
-    """A rule refers to a cgroup by its id, but is listed with its path. The id in its comment shows a new cgroup."""
-    ids = dict(draft.facts.cgroup_ids)
-    return "".join(cgroup_part(ids.get(match.path, 0)) for match in matches if isinstance(match, InCgroup))

@@ -11,7 +11,7 @@ nat table marks a rejected connection instead (``reject.py``), because it alread
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
 from meshnet.core.compiler.passes import bound_interfaces, forwarded_exits, seal, spoof_guards, tproxy, tunnels
@@ -19,6 +19,7 @@ from meshnet.core.compiler.passes.capture_chain import CaptureChain, capture_lab
 from meshnet.core.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.core.compiler.passes.outbound import TRACKED_UDP
 from meshnet.core.compiler.passes.selectors import alternatives
+from meshnet.core.compiler.passes.sender_chains import Subchains, TreeWriter
 from meshnet.core.model import labels
 from meshnet.core.model.captures import Capture, CaptureList
 from meshnet.core.model.captures import Direction as Direction
@@ -30,7 +31,7 @@ from meshnet.core.rules.extensions.connmark import SetConnectionMark
 from meshnet.core.rules.extensions.conntrack import in_direction, in_state
 from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.nat import redirect_to
-from meshnet.core.rules.extensions.protocol import TCP
+from meshnet.core.rules.extensions.protocol import TCP, UDP
 from meshnet.core.rules.extensions.reject import PROHIBITED, RESET, Reject
 from meshnet.core.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.core.rules.extensions.track import Track
@@ -41,6 +42,7 @@ ENTRY_CHAINS: dict[Direction, str] = {"in": PREROUTING_CHAIN, "out": OUTPUT_CHAI
 ACTIONS: dict[TableName, tuple[str, ...]] = {"mangle": ("tproxy", "reject"), "nat": ("redirect", "forward")}
 """The table in which each action takes effect. In a sealed spec, mangle judges ``redirect`` too."""
 
+PORTS_ORIGIN = "proxy.ports"
 FILTER_CHAINS: dict[Direction, tuple[str, ...]] = {"in": (INPUT_CHAIN, FORWARD_CHAIN), "out": (OUTPUT_CHAIN,)}
 MID_STREAM = (TCP, NOT_INITIAL_SYN)
 
@@ -114,6 +116,8 @@ class _Chains:
             return Return()
         if capture.action == "forward":
             return Jump(tunnels.forwarding_chain(self._draft, capture), goto=True)
+        if self._table == "nat" and capture.listeners:
+            return self._listener_choice.target(capture.listeners)
         if self._table == "nat":
             return redirect_to(PortRange(capture.port, capture.port))
         if capture.action == "redirect":
@@ -122,6 +126,27 @@ class _Chains:
             return Jump(self._tproxy_chain(capture), goto=True)
         reject = Jump(self._rejecting_chain(capture), goto=True)
         return self._through_log(capture, reject) if self._draft.facts.log_groups else reject
+
+    @cached_property
+    def _number(self) -> int:
+        return [spec.name for spec in self._draft.intent.captures].index(self._spec.name) + 1
+
+    @cached_property
+    def _listener_choice(self) -> TreeWriter:
+        """The chains that redirect a connection to its sender's port. All of the spec's rules share them."""
+        subchains = Subchains(("nat", chain_name(self._direction, self._number, self._spec)))
+        new_fork = partial(subchains.new, "TO")
+        rule_id = f"{self._direction}.capture.listener"
+        name = self._spec.name
+        return TreeWriter(self._draft, new_fork, self._redirection, rule_id=rule_id, origin=PORTS_ORIGIN, spec=name)
+
+    def _redirection(self, port: int) -> Target:
+        if not port:  # no rule sends this sender here, and the seal would drop its packets
+            return Return()
+        chain = f"{CHAIN_PREFIX}PROXY_{port}"
+        for transport in (TCP, UDP):
+            self._add(chain, "listener-port", [transport], redirect_to(PortRange(port, port)), PORTS_ORIGIN)
+        return Jump(chain, goto=True)
 
     def _through_log(self, capture: Capture, reject: Jump) -> Jump:
         """Return a way to ``reject`` that reports the refusal first, if something reads this spec's refusals."""
@@ -144,9 +169,8 @@ class _Chains:
     @cached_property
     def _log_chains(self) -> dict[str, str]:
         """The name of a chain for each of the spec's fields that rejects."""
-        number = [spec.name for spec in self._draft.intent.captures].index(self._spec.name) + 1
         origins = dict.fromkeys(capture.origin for capture in self._spec.captures if capture.action == "reject")
-        return {origin: f"{CHAIN_PREFIX}LOG{number}_{index}" for index, origin in enumerate(origins, 1)}
+        return {origin: f"{CHAIN_PREFIX}LOG{self._number}_{index}" for index, origin in enumerate(origins, 1)}
 
     def _rejecting_chain(self, capture: Capture) -> str:
         """Return the chain that selects a connection for the filter table, which alone can reject."""

@@ -1,17 +1,29 @@
 """Judge arriving traffic by ``to.interfaces``, although the kernel routes it only after the first judgement.
 
-A connection that such a rule may exempt is first judged without it. If that would reject it, it is labelled DEFERRED
-instead, and judged again in FORWARD. The last hook drops a deferred connection that no rule has bound to an interface.
+Take a LAN that may only use a VPN::
+
+    - {from: {interfaces: [lan0]}, to: {interfaces: [wg0]}, action: direct}
+    - {from: {interfaces: [lan0]}, action: reject}
+
+1. In PREROUTING, the exit is unknown. A connection that the first rule may exempt is judged by the later rules alone.
+   The second one would reject it, so it is labelled DEFERRED instead. A rule for a proxy would take it at once.
+2. In FORWARD, a deferred connection is judged again, by all rules. On its way to wg0, it passes and is bound to that
+   interface. On any other, it is rejected.
+3. In INPUT, a deferred connection is rejected, unless it is for meshnet's own proxy, which keeps to wg0 itself.
+4. The last hook drops a deferred connection that no rule has bound, as when another program made it skip step 2.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import dropwhile
+from typing import NamedTuple
 
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, Draft
 from meshnet.core.compiler.passes import bound_interfaces
 from meshnet.core.compiler.passes.capture_chain import CaptureChain, capture_label, decision_id
 from meshnet.core.compiler.passes.seal import JUDGE_CHAINS, NEW, ORIGINAL, REPLY
+from meshnet.core.compiler.passes.sender_chains import go_to
 from meshnet.core.model import labels
 from meshnet.core.model.captures import Capture, CaptureList
 from meshnet.core.model.hooks import TableName
@@ -32,33 +44,85 @@ DEFER_CHAIN: Chain = ("mangle", f"{CHAIN_PREFIX}DEFER")
 ROUTED_CHAIN: Chain = ("mangle", f"{CHAIN_PREFIX}ROUTED")
 DELIVERED_CHAIN: Chain = ("mangle", f"{CHAIN_PREFIX}DELIVERED")
 IS_DEFERRED = HasLabel(labels.DEFERRED)
+STEP = "in.capture"
+
+
+class _Side(NamedTuple):
+    """One end of a forwarded connection: the match for its packets, and the label that says that they are bound."""
+
+    packets: Match
+    label: int
+    opposite_label: int
+
+
+SIDES = (
+    _Side(ORIGINAL, labels.CLIENT_BOUND, opposite_label=labels.SERVER_BOUND),
+    _Side(REPLY, labels.SERVER_BOUND, opposite_label=labels.CLIENT_BOUND),
+)
 
 
 def judge(draft: Draft, spec: CaptureList, chain: Chain, target: Targets, exemption: Targets) -> None:
     """Fill a spec's chain for arriving traffic. ``target`` and ``exemption`` are as for a ``CaptureChain``."""
-    captures = [capture for capture in spec.captures if capture.selector.direction == "in"]
-    number = [captures.name for captures in draft.intent.captures].index(spec.name) + 1
-    unrouted: Chain = ("mangle", f"{CHAIN_PREFIX}UNROUTED{number}")
-    later = captures[[capture.is_bound for capture in captures].index(True) :]
+    _Judgement(draft, spec, target, exemption).add(chain)
 
-    def defer(capture: Capture) -> Target:
-        return Jump(DEFER_CHAIN[1], goto=True) if capture.action == "reject" else target(capture)
 
-    def postpone(capture: Capture) -> Target:
-        if not capture.is_bound:
-            return exemption(capture)
-        return Jump(unrouted[1], goto=True) if draft.rules(unrouted) else Return()
+class _Judgement:
+    """One spec's chains for steps 1 and 2. ``status`` counts a connection only where a rule decides it for good."""
 
-    without_exits = CaptureChain(
-        draft, unrouted, defer, _counting(lambda capture: capture.action != "reject"), exemption
-    )
-    without_exits.decide([capture for capture in later if not capture.is_bound], spec.name, "in.capture")
-    any_exit = [replace(capture, selector=replace(capture.selector, exits=None)) for capture in captures]
-    first = CaptureChain(draft, chain, target, _counting(lambda capture: not capture.is_bound), postpone)
-    first.decide(any_exit, spec.name, "in.capture")
-    if rejection := next((capture for capture in later if capture.action == "reject"), None):
-        _add_shared_chains(draft, target(rejection), later[0].origin)
-        _judge_routed(draft, ("mangle", f"{ROUTED_CHAIN[1]}{number}"), spec.name, captures, target)
+    def __init__(self, draft: Draft, spec: CaptureList, target: Targets, exemption: Targets) -> None:
+        self._draft = draft
+        self._name = spec.name
+        self._number = [other.name for other in draft.intent.captures].index(spec.name) + 1
+        self._captures = [capture for capture in spec.captures if capture.selector.direction == "in"]
+        self._target = target
+        self._exemption = exemption
+
+    def add(self, chain: Chain) -> None:
+        # A bound capture for names is a copy of a rule's, for DNS that another spec's proxy takes and seals anyway.
+        of_rules = (capture for capture in self._captures if not capture.selector.among)
+        from_first_interface_rule = list(dropwhile(lambda capture: not capture.is_bound, of_rules))
+        later_rules = [capture for capture in from_first_interface_rule if not capture.is_bound]
+        to_later_rules = self._add_unrouted(later_rules)
+        self._add_before_routing(chain, to_later_rules)
+        if rejection := next(filter(_rejects, later_rules), None):
+            _add_shared_chains(self._draft, self._target(rejection), from_first_interface_rule[0].origin)
+            self._add_after_routing()
+
+    def _add_before_routing(self, chain: Chain, to_later_rules: Target) -> None:
+        """Add all rules. One with ``to.interfaces`` matches whatever the exit is, and leads to the later rules."""
+
+        def exemption(capture: Capture) -> Target:
+            return to_later_rules if capture.is_bound else self._exemption(capture)
+
+        any_exit = [replace(capture, selector=replace(capture.selector, exits=None)) for capture in self._captures]
+        rule_id = _counting(lambda capture: not capture.is_bound)
+        CaptureChain(self._draft, chain, self._target, rule_id, exemption).decide(any_exit, self._name, STEP)
+
+    def _add_unrouted(self, later_rules: Sequence[Capture]) -> Target:
+        """Add the chain in which the later rules defer instead of rejecting, and return the way there."""
+
+        def target(capture: Capture) -> Target:
+            return Jump(DEFER_CHAIN[1], goto=True) if _rejects(capture) else self._target(capture)
+
+        chain: Chain = ("mangle", f"{CHAIN_PREFIX}UNROUTED{self._number}")
+        rule_id = _counting(lambda capture: not _rejects(capture))
+        CaptureChain(self._draft, chain, target, rule_id, self._exemption).decide(later_rules, self._name, STEP)
+        return go_to(self._draft, chain)
+
+    def _add_after_routing(self) -> None:
+        """Add all rules with their exits. It is too late for any action but ``reject``."""
+
+        def target(capture: Capture) -> Target:
+            return self._target(capture) if _rejects(capture) else Return()
+
+        chain: Chain = ("mangle", f"{ROUTED_CHAIN[1]}{self._number}")
+        self._draft.add(ROUTED_CHAIN, f"{STEP}.routed", [], Jump(chain[1]), self._captures[0].origin, spec=self._name)
+        rule_id = _counting(lambda capture: capture.is_bound or _rejects(capture))
+        CaptureChain(self._draft, chain, target, rule_id).decide(self._captures, self._name, STEP)
+
+
+def _rejects(capture: Capture) -> bool:
+    return capture.action == "reject"
 
 
 def add_entries(draft: Draft) -> None:
@@ -95,16 +159,8 @@ def _reject_before_tproxy(draft: Draft, origin: str) -> None:
         draft.add(chain, "in.seal.not-routed", [IS_DEFERRED, selected, NEW], Jump(DELIVERED_CHAIN[1]), origin)
 
 
-def _judge_routed(draft: Draft, chain: Chain, name: str, captures: Sequence[Capture], target: Targets) -> None:
-    def reject(capture: Capture) -> Target:
-        return target(capture) if capture.action == "reject" else Return()
-
-    draft.add(ROUTED_CHAIN, "in.capture.routed", [], Jump(chain[1]), captures[0].origin, spec=name)
-    rule_id = _counting(lambda capture: capture.is_bound or capture.action == "reject")
-    CaptureChain(draft, chain, reject, rule_id).decide(captures, name, "in.capture")
-
-
 def _add_shared_chains(draft: Draft, reject: Target, origin: str) -> None:
+    """Add the chain that defers a connection, and the one for step 3, unless another spec has."""
     if draft.rules(DEFER_CHAIN):
         return
     draft.add(DEFER_CHAIN, "in.seal.defer", [], SetLabel(labels.DEFERRED), origin)
@@ -112,7 +168,7 @@ def _add_shared_chains(draft: Draft, reject: Target, origin: str) -> None:
     draft.add(DEFER_CHAIN, f"{SEAL_DROPS['untracked']}-deferred", [], Drop(), origin)
     # Of the programs that NAT or TPROXY may give the connection to, only meshnet's own proxy keeps the interface.
     captures = (capture for spec in draft.intent.captures for capture in spec.captures)
-    ports = merge_ranges((capture.port, capture.port) for capture in captures if capture.is_own_proxy)
+    ports = merge_ranges({(port, port) for capture in captures if capture.is_own_proxy for port in capture.ports})
     if ports:
         for transport in (TCP, UDP):
             to_proxy = [transport, Port("destination", ports), in_state("DNAT")]
@@ -123,17 +179,17 @@ def _add_shared_chains(draft: Draft, reject: Target, origin: str) -> None:
 def _binding_chain(draft: Draft, label: int, origin: str) -> str:
     """Return the chain that binds the packet's direction to an interface. Labels have room for only one direction."""
     chain: Chain = ("mangle", f"{CHAIN_PREFIX}BIND_IN{label}")
-    sides = ((ORIGINAL, labels.CLIENT_BOUND, labels.SERVER_BOUND), (REPLY, labels.SERVER_BOUND, labels.CLIENT_BOUND))
-    if not draft.rules(chain):
-        for direction, side, other in sides:
-            for new_label in (label, side):
-                step = f"forward.seal.bind-{new_label}"
-                draft.add(chain, step, [direction, lacks_label(other)], SetLabel(new_label), origin)
+    if draft.rules(chain):
+        return chain[1]
+    for side in SIDES:
+        matches = [side.packets, lacks_label(side.opposite_label)]
+        for new_label in (label, side.label):
+            draft.add(chain, f"forward.seal.bind-{new_label}", matches, SetLabel(new_label), origin)
     return chain[1]
 
 
 def _counting(is_counted: Callable[[Capture], bool]) -> Callable[[Capture, str], str]:
-    """Return the ids for a chain. ``status`` counts a connection only where a rule decides it for good."""
+    """Return the ids for a chain, of which ``status`` counts only those for which ``is_counted`` holds."""
 
     def rule_id(capture: Capture, name: str) -> str:
         return decision_id(capture, name) if is_counted(capture) else f"in.seal.{capture_label(capture, name, 'check')}"

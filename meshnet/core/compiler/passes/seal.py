@@ -244,7 +244,8 @@ def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList], judge: str
 
 def _can_select_closed_sockets(capture: Capture) -> bool:
     selector = capture.selector
-    exempts_an_owner = capture.action == "direct" and not {selector.users, selector.groups} <= {None, ALL_IDS}
+    needs_owner = selector.among or not {selector.users, selector.groups} <= {None, ALL_IDS}
+    exempts_an_owner = capture.action == "direct" and needs_owner
     return selector.direction == "out" and "tcp" in (selector.transports or ("tcp",)) and not exempts_an_owner
 
 
@@ -255,7 +256,7 @@ def _for_closed_sockets(capture: Capture) -> Capture:
 
 
 def _as_anyone(selector: Selector) -> Selector:
-    return replace(selector, users=None, groups=None, cgroups=None)
+    return replace(selector, users=None, groups=None, cgroups=None, among=None)
 
 
 def _judge_reversed_connections(draft: Draft, origin: str, *, arriving: bool, local: bool) -> None:

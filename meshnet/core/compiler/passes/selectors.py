@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import product
+from math import prod
 from typing import Literal
 
 from meshnet.core.compiler.common import TO_THIS_HOST
+from meshnet.core.compiler.draft import Draft
 from meshnet.core.model import labels
-from meshnet.core.model.captures import Destinations, Selector
+from meshnet.core.model.captures import Addresses, Destinations, Selector
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.names import admitted_set_name, is_mac
+from meshnet.core.model.rule_id import cgroup_part
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.addrtype import AddressType
 from meshnet.core.rules.extensions.admitted import Admitted
@@ -31,14 +34,34 @@ Scope = Literal["everywhere", "remote", "near"]
 Alternative = tuple[Family | None, tuple[Match, ...]]
 ANYTHING: Alternative = (None, ())
 TO_BROADCAST = AddressType("destination", ("BROADCAST",))
+MIN_COPIES = 4
+"""A list that iptables would need this many times is worth an ipset, even if it is short."""
 
 
 def alternatives(selector: Selector, facts: Facts, scope: Scope = "everywhere") -> Iterator[Alternative]:
     """Yield (family, matches) for each rule. There are none if the selector can't match."""
+    if selector.among or selector.unless:  # leaving them out would select too much
+        raise ValueError("a selector with among or unless needs chains of its own")
     for parts in product(*_conditions(selector, facts), _destinations(selector.destinations, scope)):
         families = {family for family, _ in parts if family is not None}
         if len(families) < 2:
             yield next(iter(families), None), tuple(match for _, matches in parts for match in matches)
+
+
+def repeats_lists(selector: Selector) -> bool:
+    """Return whether iptables would need many rules for each entry of one of the selector's lists."""
+    sources = selector.sources or Addresses()
+    destinations = selector.destinations.listed if selector.destinations else Addresses()
+    lists = (selector.macs, selector.interfaces, selector.users, selector.groups, selector.cgroups, selector.ports)
+    lengths = [len(values) for values in lists if values]
+    lengths += [max(1, len(addresses.ipv4), len(addresses.ipv6)) for addresses in (sources, destinations)]
+    return prod(lengths) >= MIN_COPIES * max(lengths)
+
+
+def generation(draft: Draft, matches: Iterable[Match]) -> str:
+    """A rule refers to a cgroup by its id, but is listed with its path. The id in its comment shows a new cgroup."""
+    ids = dict(draft.facts.cgroup_ids)
+    return "".join(cgroup_part(ids.get(match.path, 0)) for match in matches if isinstance(match, InCgroup))
 
 
 def _conditions(selector: Selector, facts: Facts) -> Iterator[list[Alternative]]:

@@ -21,7 +21,7 @@ from meshnet.core.model.value import rare_value, replace
 from meshnet.core.reconciler.apply import restore
 from meshnet.core.reconciler.kernel_access import KernelAccess
 from meshnet.core.reconciler.reconcile import steps_for_empty_namespace
-from meshnet.core.render.iptables import MIN_SET_ENTRIES
+from meshnet.core.render.iptables import min_set_entries
 from meshnet.core.render.plan import render
 from meshnet.core.rules.extensions.connmark import RestoreMark, SaveMark
 from meshnet.core.rules.extensions.nat import Translate
@@ -101,13 +101,13 @@ def features_in(program: Program, backend: str) -> dict[RuleFeature, list[tuple[
         if not any(map(rule.applies_to, program.families)):
             continue
         for part, alone in _isolated_parts(table, rule):
-            if feature := _feature_of(part, backend):
+            if feature := _feature_of(part, rule, backend):
                 uses.setdefault(feature, {})[table, alone] = None
     return {feature: list(trial_rules)[:MAX_TRIAL_RULES] for feature, trial_rules in uses.items()}
 
 
-def _feature_of(part: Match | Target, backend: str) -> RuleFeature | None:
-    is_long = len(getattr(part, "ranges", ())) >= MIN_SET_ENTRIES
+def _feature_of(part: Match | Target, rule: SpecRule, backend: str) -> RuleFeature | None:
+    is_long = len(getattr(part, "ranges", ())) >= min_set_entries(rule)
     if is_long and backend != "nftables" and ipsets.is_installed():
         return LONG_LISTS
     return FEATURE_BY_PART.get(part_name(part))

@@ -2,7 +2,6 @@
 
 import pytest
 
-from meshnet.core.compiler.intent import sender_groups
 from meshnet.core.compiler.intent.combine import policy_of
 from meshnet.core.compiler.intent.host import own_proxy
 from meshnet.core.compiler.intent.real_addresses import with_admitted
@@ -11,7 +10,6 @@ from meshnet.core.compiler.meaning import predict_intent
 from meshnet.core.compiler.pipeline import translate
 from meshnet.core.model.captures import Selector
 from meshnet.core.model.cidr import parse_address
-from meshnet.core.model.errors import SpecError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import admitted_set_name
@@ -34,7 +32,7 @@ def through(url, rule, name="a"):
     )
 
 
-@pytest.mark.parametrize(("ports", "reason"), [("1-100", "rules[0]"), ("80", "proxy.dns")])
+@pytest.mark.parametrize(("ports", "reason"), [("1-100", "rules[0]"), ("80", "rules")])
 def test_only_a_sender_with_domains_loses_its_dns_to_the_proxy(ports, reason):
     spec = host(
         f"{USER}, to: {{cidrs: [203.0.113.0/24], ports: [{ports}]}}, transport: tcp, action: proxy",
@@ -94,12 +92,9 @@ def test_the_spec_with_a_password_from_the_command_line_answers_first():
     assert prediction(translate([first, last], Facts()), 53, "udp").spec == "z"
 
 
-def test_only_the_proxys_clients_count_towards_its_limit(monkeypatch):
-    monkeypatch.setattr(sender_groups, "MAX_REGIONS", 2)
-    rules = [f"from: {{users: [{uid}]}}, action: proxy" for uid in (1, 2, 3)]
-    assert len(own_proxy(host("from: {users: [9]}, action: reject", *rules[:2]), Facts()).groups()) == 2
-    with pytest.raises(SpecError, match="`from` may tell at most 2 clients apart"):
-        own_proxy(host(*rules), Facts())
+def test_only_the_proxys_clients_need_a_port():
+    rules = [f"from: {{users: [{uid}]}}, action: proxy" for uid in range(1, 201)]
+    assert len(own_proxy(host("from: {users: [900]}, action: reject", *rules), Facts()).ports()) == 200
 
 
 def foreign_rules(pod, *hosts):

@@ -51,7 +51,10 @@ def test_random_specs(seed):
                 senders = (replace(one.selector, transports=None, destinations=None, ports=None) for one in written)
                 own = {one.origin for one, sender in zip(written, senders, strict=True) if selects(sender, flow)}
                 forwards = {one.origin for one in written if one.action == "forward"}  # their sources have one family
-                assert {rule.origin for rule in group.rules} - forwards == own - forwards
+                origins = {rule.origin for rule in group.rules}
+                assert origins - forwards <= own
+                final = next((rule.origin for rule in group.rules if rule.takes_every_name), None)
+                assert all(final and missing > final for missing in own - origins - forwards), "only hidden rules"
             if prediction.reason in ("proxy.dns", "proxy.names") and prediction.disposition != "direct":
                 assert flow.port == 53 or SYNTHETIC_CIDRS[flow.family == 6].contains(flow.family, flow.destination)
                 continue

@@ -154,11 +154,11 @@ def test_a_name_reaches_exactly_the_addresses_that_the_other_specs_leave_open(se
     for _ in range(12):
         others = [replace(one, proxy=HostProxy()) for one in random_specs(random, ())]
         others = [replace(one, rules=tuple(filter(_is_plain, one.rules))) for one in others]
-        regions = list(compile_policy([names, *others], Facts()).proxies["names"].regions())
+        proxy = compile_policy([names, *others], Facts()).proxies["names"]
         lists = [written_captures(one, Facts()).captures for one in others]
         anywhere = written_captures(host("rules: [{action: direct}]"), Facts()).captures
         for flow in (random_flow(random, ()) for _ in range(80)):
-            group = next((group for selector, group in regions if selects(selector, flow)), None)
+            group = proxy.group_of(flow)
             if group and flow.transport != "icmp" and any(selects(one.selector, flow) for one in anywhere):
                 actions = {
                     next((one.action for one in some if selects(one.selector, flow)), "direct") for some in lists
