@@ -1,12 +1,39 @@
-"""Find the interfaces to which ``to.interfaces`` limits what the proxy sends for a sender."""
+"""Find the interfaces to which ``to.interfaces`` limits what the proxy sends for a sender.
+
+A spec confines traffic with rules that have interfaces, and a later one that closes the other routes::
+
+    - {to: {cidrs: [192.0.2.53]}, action: direct}    # exempts this address, so nothing confines it
+    - {action: proxy}                                # is passed over, wherever it stands
+    - {to: {interfaces: [wg0]}, action: direct}      # binds the traffic to wg0
+    - {action: reject}                               # closes the other routes
+
+The same rules confine the way to a *helper*, which is a resolver or an upstream that the proxy uses for the sender.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshnet.core.model.name_policy import Address, Rules, SenderGroup
+from meshnet.core.model.name_policy import Address, NameRule, Rules, SenderGroup
 from meshnet.core.model.names import matches_interface
 from meshnet.core.model.ports import Transport
+
+
+class _Socket(NamedTuple):
+    """Where one of the proxy's sockets leads."""
+
+    address: Address
+    transport: Transport
+    port: int
+
+
+class _Fit(NamedTuple):
+    """A rule that matches a socket's ``address``, or else lists the sender's name. It may match the ``port`` too."""
+
+    rule: NameRule
+    address: bool
+    port: bool
 
 
 class Confinement(NamedTuple):
@@ -25,39 +52,71 @@ class Confinement(NamedTuple):
 
     def limits(self, address: Address, transport: Transport, port: int) -> list[Rules]:
         """Return, for each spec that confines this traffic, the rules of which one must have its interface."""
-        return [bound for rules in self.specs if (bound := self._limit(rules, address, transport, port))]
+        socket = _Socket(address, transport, port)
+        limit = self._limit_to_helper if self.is_indirect else self._limit_to_destination
+        return [bound for rules in self.specs if (bound := limit(rules, socket))]
 
-    def _limit(self, rules: Rules, address: Address, transport: Transport, port: int) -> Rules:
-        """A ``proxy`` rule doesn't end the search, so the proxy is confined wherever that rule stands."""
-        bound: Rules = ()
-        is_proxied = self.is_indirect
-        listing = self.listing
+    def _fitting(self, rules: Rules, socket: _Socket) -> Iterator[_Fit]:
+        is_remote = socket.address.place == "remote"
         for rule in rules:
-            is_confining = rule in self.confining and address.place == "remote"
-            is_for_address = is_confining or rule.takes_address(address)
-            is_for_port = is_confining or rule.takes_port(transport, port)
-            if not (is_for_address or (rule in listing and address.place == "remote")):
+            has_address = rule.takes_address(socket.address)
+            if is_remote and rule in self.confining:
+                yield _Fit(rule, address=True, port=True)
+            elif has_address or (is_remote and rule in self.listing):
+                yield _Fit(rule, address=has_address, port=rule.takes_port(socket.transport, socket.port))
+
+    def _limit_to_destination(self, rules: Rules, socket: _Socket) -> Rules:
+        """Return the rules that bind a direct connection.
+
+        A rule for an upstream or another program closes the other routes too, unless an earlier ``proxy`` hides it.
+        """
+        bound: Rules = ()
+        is_relayed = False
+        for rule in (fit.rule for fit in self._fitting(rules, socket) if fit.port):
+            if rule.interfaces:
+                bound += (rule,)
+            elif rule.action == "direct":
+                return ()
+            elif rule.action == "proxy" and not rule.via:
+                is_relayed = True
+            elif bound and (rule.action == "reject" or not is_relayed):
+                return bound
+        return ()
+
+    def _limit_to_helper(self, rules: Rules, socket: _Socket) -> Rules:
+        """Return the rules that bind the way to a helper.
+
+        A rule binds it whatever its ports are, or a client that may use only port 443 on wg0 could look no name up.
+        Only a rule for the helper's own address exempts it.
+        """
+        bound: Rules = ()
+        is_name_exempt = False  # later rules for the name then never match
+        for fit in self._fitting(rules, socket):
+            rule = fit.rule
+            if is_name_exempt and not fit.address:
                 continue
             if rule.interfaces:
-                bound += (rule,) if is_for_port or self.is_indirect else ()
-            elif not is_for_port:
-                continue
-            elif rule.action == "direct":
-                if is_for_address or not self.is_indirect:
+                bound += (rule,)
+            elif fit.port and rule.action == "direct":
+                if fit.address:
                     return ()
-                if rule.takes_every_port:  # later rules for the name never match, so they confine nothing
-                    listing = ()
-            elif rule.action == "proxy" and not rule.via:
-                is_proxied = True
-            elif self.is_indirect and not is_for_address and not any(other in self.listing for other in bound):
-                continue  # only a rule that lists the name can exempt it, so this rule confines nothing
-            elif bound and (rule.action == "reject" or not is_proxied):
-                # A rule for a name or for other ports doesn't widen the way to an address that has rules of its own.
-                exact = tuple(
-                    other for other in bound if other.takes_address(address) and other.takes_port(transport, port)
-                )
-                return exact if exact and self.is_indirect else bound
+                is_name_exempt = rule.takes_every_port
+            elif fit.port and rule.action == "reject" and self._closes(fit, bound):
+                return _narrowest(bound, socket)
         return ()
+
+    def _closes(self, rejection: _Fit, bound: Rules) -> bool:
+        """Return whether a rejection closes the other routes. One for the name does so only after one that binds it."""
+        if rejection.address:
+            return bool(bound)
+        return any(rule in self.listing for rule in bound)
+
+
+def _narrowest(bound: Rules, socket: _Socket) -> Rules:
+    """Return the rules for exactly this socket, if there are any. One for a name or other ports doesn't widen them."""
+    address, transport, port = socket
+    exact = tuple(rule for rule in bound if rule.takes_address(address) and rule.takes_port(transport, port))
+    return exact or bound
 
 
 def confinement(

@@ -1,8 +1,14 @@
 """Decide what happens to a sender's connection. DNS, TCP, UDP, server names, ``run``, ``explain`` and doctor ask this.
 
-In each spec, the first rule that takes the connection counts, and a refusal in any spec wins. A rule takes a name if
-one of its domains matches, or if it is for ``any`` address. Listed addresses can still refuse a name once it has been
-looked up. They allow one only in a spec that ``looks_up``, because a refused name must not reach a resolver.
+In each spec, the first rule that matches counts, and ``Precedence`` chooses among the specs. The table in
+tests/policy_table.yaml defines the results. The examples here leave out ``from``.
+
+``decide`` answers four questions, in the order in which they come up:
+
+1. May the client get a real address of this name, so that the kernel carries its traffic? See ``admission.py``.
+2. It connects to a name: ``_decide_name``. Only domains and ``any`` match, since a refused name must not be looked up.
+3. The name has this address: ``_decide_resolved``. The address can refuse the name, or give it an upstream.
+4. It connects to an address: the first match of each spec.
 
 Nothing here does I/O, so a rule with ``to.interfaces`` is assumed to match. ``confinement.py`` makes that true.
 """
@@ -11,10 +17,23 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import takewhile
 from typing import NamedTuple, TypeVar
 
-from meshnet.core.model.cidr import LOOPBACK, Family, format_address
+from meshnet.core.model.admission import AMONG_USES, decide_admission, prevailing
+from meshnet.core.model.cidr import Family
+from meshnet.core.model.matching import Decision as Decision
+from meshnet.core.model.matching import (
+    SpecMatch,
+    Target,
+    address_rules,
+    first_match,
+    is_localhost,
+    its_address,
+    listed_rejection,
+    refusal_by,
+    rejects,
+)
+from meshnet.core.model.matching import Verdict as Verdict
 from meshnet.core.model.name_policy import (
     FAMILIES,
     Address,
@@ -33,66 +52,52 @@ MAX_REMEMBERED = 1024
 NOT_LOOKED_UP = "a rule for addresses allows no name, because a refused name is never looked up; allow the name too"
 
 
-class Verdict(enum.Enum):
-    REJECT = enum.auto()
-    KERNEL = enum.auto()
-    """No rule gives this address to meshnet's proxy."""
+class Precedence(enum.IntEnum):
+    """How strong a spec's rule is against those of other specs. The highest decides.
+
+    A blocklist's ``reject`` beats another spec's ``via``, and ``direct`` exempts nothing from another spec. Among
+    equals, a rule that lists the name beats one for any address, and then the first spec wins.
+    """
+
+    NO_RULE = enum.auto()
+    DIRECT = enum.auto()
     RELAY = enum.auto()
-    """The proxy connects. Without an upstream, it asks again for each address of a name."""
-    LOOK_UP = enum.auto()
-    """It depends on the name's address."""
-    ADMIT = enum.auto()
-    """The kernel carries it, once the address is in the sets of the rules that list the name."""
+    UPSTREAM = enum.auto()
+    OTHER_PROGRAM = enum.auto()
+    """``tproxy``, ``redirect`` or ``forward``. The proxy can't hand a connection over, so it refuses."""
+    REJECT = enum.auto()
+
+    @staticmethod
+    def of(rule: NameRule | None) -> Precedence:
+        if rule is None:
+            return Precedence.NO_RULE
+        if rule.via:
+            return Precedence.UPSTREAM
+        return BY_ACTION.get(rule.action, Precedence.OTHER_PROGRAM)
 
 
-class Decision(NamedTuple):
-    """The verdict on a sender's connection.
+BY_ACTION = {"direct": Precedence.DIRECT, "proxy": Precedence.RELAY, "reject": Precedence.REJECT}
 
-    ``rule`` decided, if any did, and ``via`` is its upstream.
+STRICTNESS = {Precedence.OTHER_PROGRAM: 1, Precedence.UPSTREAM: 2, Precedence.REJECT: 3}
+"""Within a spec, the rule for a name's address replaces the name's own only if it is stricter. The others count 0."""
 
-    ``refusal`` is the reason for REJECT. With LOOK_UP, it holds if the name can't be looked up at all.
-    ``direct_through``: an earlier rule exempts the address from the upstream if it is routed through one of these.
-    ``sets`` has the keys of the kernel sets for ADMIT.
-    ``confining`` has the rules that limit this connection to some interfaces, but only for some families or ports. They
-    must also limit its way to the upstream, whatever that one's family and port are.
+
+class _Rank(NamedTuple):
+    precedence: Precedence
+    lists_name: bool
+
+
+class _NameMatch(NamedTuple):
+    """What one spec says about a name whose address is unknown.
+
+    ``needs_address``: the address could change that. ``fallback`` then refuses the name if it can't be looked up.
+    ``misses_address_rule``: the name is refused, although an earlier rule might allow its address.
     """
 
-    verdict: Verdict
-    rule: NameRule | None = None
-    via: str = ""
-    refusal: str = ""
-    direct_through: tuple[str, ...] = ()
-    sets: tuple[str, ...] = ()
-    confining: Rules = ()
-
-    @property
-    def rejected_by(self) -> str:
-        """The label of its rule, if that rule refuses the traffic."""
-        return self.rule.label if self.rule and self.rule.refuses else ""
-
-
-class _Target(NamedTuple):
-    """The destination that rules are matched against.
-
-    ``listing`` has the rules that list its name. Without an ``address``, it is any remote one of ``family``.
-    """
-
-    listing: Rules
-    address: Address | None
-    family: Family
-    port: int
-    transport: Transport
-
-
-class _Match(NamedTuple):
-    """The first rule of a spec that takes a target, and the earlier ones that do if it leaves by their interfaces."""
-
-    last: NameRule | None
-    bound: Rules = ()
-
-    @property
-    def rule(self) -> NameRule | None:
-        return self.bound[0] if self.bound and (self.last is None or self.last.refuses) else self.last
+    match: SpecMatch
+    needs_address: bool = False
+    fallback: NameRule | None = None
+    misses_address_rule: bool = False
 
 
 def decide(
@@ -115,16 +120,16 @@ def decide(
     listing = () if name is None else sender.listing(name)
     if address is None:
         key = listing, None, family, port, transport
-        return sender.decisions.get(key) or _remember(sender, key, _decide_name(sender.specs, _Target(*key)))
-    target = _Target(listing, address, family, port, transport)
+        return sender.decisions.get(key) or _remember(sender, key, _decide_name(sender.specs, Target(*key)))
+    target = Target(listing, address, family, port, transport)
     if is_answer:
-        return _decide_answered(sender.specs, target, address)
+        return decide_admission(sender.specs, target, address)
     is_resolved = name is not None and not is_claimed
-    if (is_resolved or sender.is_sandbox) and _is_localhost(address):
-        return Decision(Verdict.REJECT, refusal=f"its address {_text(address)} is this host's localhost")
+    if (is_resolved or sender.is_sandbox) and is_localhost(address):
+        return Decision(Verdict.REJECT, refusal=f"{its_address(address)} is this host's localhost")
     if is_resolved:
         return _decide_resolved(sender.specs, target, address)
-    matches = [_first_match(spec.rules, target) for spec in sender.specs]
+    matches = [first_match(spec.rules, target) for spec in sender.specs]
     return _combine(matches, target, "it", Verdict.KERNEL)
 
 
@@ -138,14 +143,14 @@ def decide_answer(sender: SenderGroup, name: str, address: Address) -> Decision:
     """Return whether the sender can get a real address of a name, by deciding for every port and transport."""
     listing = sender.listing(name)
     rules = [rule for spec in sender.specs for rule in spec.rules if rule in listing or rule.takes_address(address)]
-    is_ordinary = address.place == "remote" and not _is_localhost(address)
+    is_ordinary = address.place == "remote" and not is_localhost(address)
     is_listed = any(candidate.lists_address(address) for rule in rules for candidate in (rule, *rule.overrides))
     key = (listing, address.family) if is_ordinary and not is_listed else None
     if key in sender.decisions:
         known: Decision = sender.decisions[key]
         return known
     decisions = [decide(sender, name, address, *use, address.family, is_answer=True) for use in _uses(rules)]
-    decision = _prevailing(decisions, Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
+    decision = prevailing(decisions, AMONG_USES)
     return _remember(sender, key, decision) if key and not decision.refusal else decision
 
 
@@ -153,235 +158,180 @@ def leaves_to_kernel(sender: SenderGroup, address: Address) -> bool:
     """Return whether the specs that know names let all traffic for an address go directly."""
     for rules, _ in sender.specs_with_names:
         taking = tuple(rule for rule in rules if rule.takes_address(address))
-        matches = (_first_match(taking, _Target((), address, address.family, *use)) for use in _uses(taking))
-        if any(match.last and match.last.action != "direct" for match in matches):
+        matches = (first_match(taking, Target((), address, address.family, *use)) for use in _uses(taking))
+        if not all(match.is_always_direct for match in matches):
             return False
     return True
 
 
-def _first_match(rules: Rules, target: _Target) -> _Match:
-    listing, address, family, port, transport = target
-    bound: Rules = ()
-    for rule in rules:
-        if not rule.takes_port(transport, port):
-            continue
-        if rule in listing:  # a rule for an interface can't exempt a name, whose route is unknown until its lookup
-            return _Match(rule)
-        if rule.takes_address(address) if address else family in rule.destinations.remote:
-            if not rule.interfaces:
-                return _Match(rule, bound)
-            bound += (rule,)
-    return _Match(None, bound)
-
-
-def _combine(matches: Sequence[_Match], target: _Target, subject: str, otherwise: Verdict) -> Decision:
+def _combine(matches: Sequence[SpecMatch], target: Target, subject: str, otherwise: Verdict) -> Decision:
     """Return the decision of all specs. ``otherwise`` is the verdict if none refuses or proxies the target."""
-    match = matches[0] if len(matches) == 1 else max(matches, key=lambda candidate: _precedence(candidate.rule, target))
-    rule = match.rule
+    winner = matches[0]
+    if len(matches) > 1:
+        winner = max(matches, key=lambda match: _Rank(Precedence.of(match.rule), match.rule in target.listing))
+    rule = winner.rule
     if rule is None or rule.action == "direct":
         return Decision(otherwise, rule)
     if rule.action != "proxy":
-        return _rejection(rule, subject)
+        return refusal_by(rule, subject)
     if not rule.via:
         return Decision(Verdict.RELAY, rule)
+    return _through_upstream(rule, winner.bound, matches, subject)
+
+
+def _through_upstream(rule: NameRule, exemptions: Rules, matches: Sequence[SpecMatch], subject: str) -> Decision:
+    """Return the decision for a rule with ``via``, beside specs that confine the target to some interfaces.
+
+    If such a spec confines ``any`` address, the way to the upstream keeps to its interfaces too. If it confines only
+    listed addresses, the upstream would reach them by another way, so they are refused::
+
+        - {to: {cidrs: [10.0.0.0/8], interfaces: [wg0]}, action: direct}
+        - {to: {cidrs: [10.0.0.0/8]}, action: reject}
+    """
     confining: Rules = ()
-    for last, bound in matches:
-        if not bound or last is None or last.action != "reject":
+    for final, bound in matches:
+        if not bound or final is None or final.action != "reject":
             continue
-        if _bars_upstreams(last, bound):
-            return _rejection(last, subject)
-        if not _covers_every_upstream(last, bound):
-            confining += (*bound, last)
-    direct_through = tuple([name for bound_rule in match.bound for name in bound_rule.interfaces])
-    return Decision(Verdict.RELAY, rule, rule.via, "", direct_through, confining=confining)
+        confines_any_address = final.destinations.remote and any(other.destinations.remote for other in bound)
+        if not confines_any_address:
+            return refusal_by(final, subject)
+        covers_every_upstream = final.takes_every_name and all(map(_has_both_families, bound))
+        if not covers_every_upstream:
+            confining += (*bound, final)
+    direct_through = tuple([name for exemption in exemptions for name in exemption.interfaces])
+    return Decision(Verdict.RELAY, rule, rule.via, direct_through=direct_through, confining=confining)
 
 
-def _precedence(rule: NameRule | None, target: _Target) -> tuple[bool, ...]:
-    if rule is None:
-        return ()
-    return rule.action == "reject", rule.refuses, bool(rule.via), rule.action == "proxy", rule in target.listing
+def _has_both_families(rule: NameRule) -> bool:
+    return len(rule.destinations.remote) == len(FAMILIES)
 
 
-def _bars_upstreams(rule: NameRule, bound: Rules) -> bool:
-    """Return whether only some addresses are confined to an interface, so that the way to an upstream is not."""
-    confines_everything = rule.destinations.remote and any(bound_rule.destinations.remote for bound_rule in bound)
-    return not confines_everything
-
-
-def _covers_every_upstream(rejection: NameRule, bound: Rules) -> bool:
-    return rejection.takes_every_name and all(len(rule.destinations.remote) == len(FAMILIES) for rule in bound)
-
-
-def _rejection(rule: NameRule, subject: str) -> Decision:
-    if rule.action == "reject":
-        return Decision(Verdict.REJECT, rule, refusal=f"{rule.label} rejects {subject}")
-    reason = f"{rule.label} takes {subject} with action {rule.action}, which meshnet's proxy can't follow"
-    return Decision(Verdict.REJECT, rule, refusal=reason)
-
-
-def _decide_name(specs: Sequence[SpecRules], target: _Target) -> Decision:
-    matches = []
-    needs_address = False
-    unchecked = ""
-    explained: list[NameRule] = []
-    for rules, looks_up in specs:
-        match = _first_match(rules, target)
-        rule = match.rule
-        by_address = _address_rules(rules, match.last, target)
-        if rule is None or not rule.refuses:
-            needs_address |= any(other.action == "reject" for other in by_address)
-            needs_address |= _has_later_rejection(rules, match.last, target)
-        elif rule not in target.listing:
-            allowing = next((other for other in by_address if not other.refuses), None)
-            if looks_up and (allowing or len(rule.destinations.remote) < len(FAMILIES)):
-                needs_address = True
-                unchecked = _rejection(rule, "it").refusal
-                match = _Match(None)
-            elif allowing and allowing.lists_addresses:
-                explained.append(rule)
-        matches.append(match)
-    decision = _combine(matches, target, "it", Verdict.RELAY)._replace(direct_through=())
-    if decision.rule in explained:
+def _decide_name(specs: Sequence[SpecRules], target: Target) -> Decision:
+    """Return the decision for a name before its lookup."""
+    results = [_match_name(spec, target) for spec in specs]
+    decision = _combine([result.match for result in results], target, "it", Verdict.RELAY)
+    decision = decision._replace(direct_through=())  # a name has no route yet
+    if any(result.misses_address_rule and result.match.rule is decision.rule for result in results):
         return decision._replace(refusal=f"{decision.refusal} ({NOT_LOOKED_UP})")
-    if needs_address and decision.verdict is Verdict.RELAY:
-        return decision._replace(verdict=Verdict.LOOK_UP, refusal=unchecked)
+    if decision.verdict is Verdict.RELAY and any(result.needs_address for result in results):
+        fallbacks = [result.fallback for result in results if result.fallback]
+        refusal = refusal_by(fallbacks[-1], "it").refusal if fallbacks else ""
+        return decision._replace(verdict=Verdict.LOOK_UP, refusal=refusal)
     return decision
 
 
-def _has_later_rejection(rules: Rules, rule: NameRule | None, target: _Target) -> bool:
+def _match_name(spec: SpecRules, target: Target) -> _NameMatch:
+    """Return what one spec says about a name.
+
+    These rules allow the names in 10.0.0.0/8, because a spec without domains ``looks_up`` every name. After a rule
+    with domains, they would refuse all other names unseen::
+
+        - {to: {cidrs: [10.0.0.0/8]}, action: direct}
+        - {action: reject}
+    """
+    match = first_match(spec.rules, target)
+    rule = match.rule
+    earlier = address_rules(spec.rules, target, before=match.final)
+    if rule is None or not rule.refuses:
+        may_be_rejected = any(map(rejects, earlier)) or _has_later_rejection(spec.rules, match.final, target)
+        return _NameMatch(match, needs_address=may_be_rejected)
+    if rule in target.listing:
+        return _NameMatch(match)
+    allowing = next((other for other in earlier if not other.refuses), None)
+    may_be_allowed = allowing is not None or not _has_both_families(rule)
+    if spec.looks_up and may_be_allowed:
+        return _NameMatch(SpecMatch(None), needs_address=True, fallback=rule)
+    return _NameMatch(match, misses_address_rule=allowing is not None and allowing.lists_addresses)
+
+
+def _has_later_rejection(rules: Rules, rule: NameRule | None, target: Target) -> bool:
     """Return whether a rule for real addresses is followed by one that could still reject the name's address."""
     if rule is None or not rule.overrides:
         return False
-    return any(other.action == "reject" and other.lists_addresses for other in _address_rules(rules, None, target))
+    return any(rejects(other) and other.lists_addresses for other in address_rules(rules, target))
 
 
-def _address_rules(rules: Rules, end: NameRule | None, target: _Target) -> list[NameRule]:
-    """Return the rules before ``end`` that take some of the addresses which a name could have."""
-    earlier = takewhile(lambda rule: rule is not end, rules)
-    with_port = (rule for rule in earlier if rule.takes_port(target.transport, target.port))
-    return [rule for rule in with_port if rule.lists_addresses or rule.destinations.remote]
+def _decide_resolved(specs: Sequence[SpecRules], target: Target, address: Address) -> Decision:
+    """Return the decision for one address of a name.
 
+    Whoever owns a name chooses its addresses, so they can only make the result stricter. Here, a name in 10.0.0.0/8 is
+    rejected, and one in 192.0.2.0/24 still goes to the upstream::
 
-def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
-    """Whoever owns an allowed name chooses its addresses, so they can refuse it or send it to an upstream."""
+        - {to: {cidrs: [10.0.0.0/8]}, action: reject}
+        - {to: {cidrs: [192.0.2.0/24]}, action: direct}
+        - {action: proxy, via: corp}
+    """
     matches = []
     has_upstream_for_name = False
     for rules, looks_up in specs:
-        by_address = _first_match(rules, target)
-        if by_address.last and by_address.last.overrides:
-            by_address = _Match(_later_rejection(rules, target, address) or by_address.last, by_address.bound)
-        by_name = by_address if looks_up else _first_match(rules, target._replace(address=None))
-        matches.append(max(by_name, by_address, key=_strictness))
-        has_upstream_for_name |= bool(by_name.last and by_name.last.via)
-    subject = f"its address {_text(address)}"
+        by_address = _match_address_of_name(rules, target, address)
+        by_name = by_address if looks_up else first_match(rules, target._replace(address=None))
+        is_stricter = by_address != by_name and _strictness(by_address) > _strictness(by_name)
+        matches.append(by_address if is_stricter else by_name)
+        has_upstream_for_name |= bool(by_name.final and by_name.final.via)
+    subject = its_address(address)
     decision = _combine(matches, target, subject, Verdict.RELAY)
     if has_upstream_for_name:  # an address's route exempts it only from the rules for addresses
         decision = decision._replace(direct_through=())
     is_meant = address.place == "remote" or decision.via or (decision.rule and decision.rule.takes_address(address))
     if is_meant:
-        return _with_fallback(specs, target, address, decision)
+        return _with_other_routes(specs, target, address, decision)
     place = "this host" if address.place == "own" else "link-local or multicast"
     return Decision(Verdict.REJECT, decision.rule, refusal=f"{subject} is {place}")
 
 
-def _with_fallback(specs: Sequence[SpecRules], target: _Target, address: Address, decision: Decision) -> Decision:
-    """If a rule lists the name only for some interfaces, return the upstream that takes it on the other routes."""
+def _match_address_of_name(rules: Rules, target: Target, address: Address) -> SpecMatch:
+    match = first_match(rules, target)
+    if match.final and match.final.overrides and (rejection := listed_rejection(rules, target, address)):
+        return SpecMatch(rejection, match.bound)
+    return match
+
+
+def _strictness(match: SpecMatch) -> int:
+    return STRICTNESS.get(Precedence.of(match.rule), 0)
+
+
+def _with_other_routes(specs: Sequence[SpecRules], target: Target, address: Address, decision: Decision) -> Decision:
+    """If a rule lists the name only for some interfaces, return the upstream that takes it on the other routes.
+
+    Here, wiki.test goes to the upstream unless its address is routed through wg0::
+
+        - {to: {domains: [wiki.test], interfaces: [wg0]}, action: direct}
+        - {action: proxy, via: corp}
+    """
     rule = decision.rule
     if rule is None or not rule.interfaces or rule not in target.listing:
         return decision
-    others = tuple(other for other in target.listing if other is not rule)
-    later = _decide_resolved(specs, target._replace(listing=others), address)
-    return later._replace(direct_through=rule.interfaces + later.direct_through) if later.via else decision
-
-
-def _decide_answered(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
-    """The kernel sees only the address, and must still treat the connection as each spec treats the name."""
-    decisions = [_admission(spec.rules, target, address) for spec in specs]
-    return _prevailing(decisions, Verdict.RELAY, Verdict.REJECT, Verdict.ADMIT, Verdict.KERNEL)
-
-
-def _prevailing(decisions: Sequence[Decision], *order: Verdict) -> Decision:
-    """Return the decision whose verdict comes first in ``order``. An ADMIT gets the sets of all."""
-    decision = min(decisions, key=lambda candidate: order.index(candidate.verdict))
-    if decision.verdict is not Verdict.ADMIT:
+    later = _decide_resolved(specs, target.without(rule), address)
+    if not later.via:
         return decision
-    return decision._replace(sets=tuple(dict.fromkeys(key for candidate in decisions for key in candidate.sets)))
-
-
-def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
-    """Return what one spec needs for a real address of a name, whichever interface it is routed through."""
-    decision = _admission_by_first_rule(rules, target, address)
-    rule = decision.rule
-    if rule is None or not rule.interfaces or rule not in target.listing or decision.verdict is Verdict.REJECT:
-        return decision
-    others = tuple(other for other in target.listing if other is not rule)
-    on_other_routes = _admission(rules, target._replace(listing=others), address)
-    if on_other_routes.verdict is Verdict.RELAY:
-        return Decision(Verdict.RELAY, rule)
-    return _prevailing([decision, on_other_routes], Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
-
-
-def _admission_by_first_rule(rules: Rules, target: _Target, address: Address) -> Decision:
-    subject = f"its address {_text(address)}"
-    rule = _first_match(rules, target).rule
-    unlisted = _first_match(rules, target._replace(listing=()))
-    if rule is not None and rule.action == "reject":
-        admitting = tuple(other for other in target.listing if other.admits)
-        admitted = _first_match(rules, target._replace(listing=admitting))
-        kernel_agrees = all(match.rule and match.rule.action == "reject" for match in (unlisted, admitted))
-        return _rejection(rule, subject) if kernel_agrees else Decision(Verdict.RELAY, rule)
-    if rule is None or rule not in target.listing:
-        return Decision(Verdict.KERNEL, rule)
-    if rule.action == "direct" and (unlisted.last is None or unlisted.last.action == "direct"):
-        return Decision(Verdict.KERNEL, rule)
-    if not rule.admits:
-        return Decision(Verdict.RELAY, rule)
-    if address.place != "remote" or _is_localhost(address):
-        return Decision(Verdict.REJECT, rule, refusal=f"{subject} is this host, link-local or multicast")
-    if not any(override.lists_address(address) for override in rule.overrides):
-        return Decision(Verdict.ADMIT, rule, sets=(rule.admits,))
-    # If the address is rejected only for other senders or ports, the set can't tell them apart, but the proxy can.
-    explicit = _later_rejection(rules, target, address)
-    return _rejection(explicit, subject) if explicit else Decision(Verdict.RELAY, rule)
-
-
-def _later_rejection(rules: Rules, target: _Target, address: Address) -> NameRule | None:
-    """Return the rule that lists and rejects an address. With real addresses, it holds even after the name's rule."""
-    for rule in _address_rules(rules, None, target):
-        if rule.action == "reject" and rule.lists_address(address):
-            return rule
-        if rule.action == "direct" and rule.takes_address(address) and not rule.interfaces:
-            break
-    return None
-
-
-def _strictness(match: _Match) -> tuple[bool, bool, bool]:
-    rule = match.rule
-    if rule is None:
-        return False, False, False
-    return rule.action == "reject", bool(rule.via), rule.refuses
+    return later._replace(direct_through=rule.interfaces + later.direct_through)
 
 
 def _treatment(sender: SenderGroup, listing: Rules) -> NameDecision:
+    """Return the treatment of the names that these rules list. One allowed port is enough for a name to exist."""
+    deciding = _rules_of_all_uses(sender, listing)
+    open_families = tuple(family for family in FAMILIES if not all(map(rejects, deciding[family])))
+    if not open_families:
+        widest = max(filter(None, deciding[4]), key=lambda rule: rule.takes_every_port)
+        return NameDecision(Treatment.REJECT, widest)
+    decision = _open_treatment(sender, listing, [rule for family in open_families for rule in deciding[family] if rule])
+    is_listed = any(rule in listing for rules in deciding.values() for rule in rules)
+    if decision.treatment is Treatment.FORWARD and not is_listed:
+        return decision  # the kernel closes the other family, so the answer can stay true
+    return decision._replace(families=open_families)
+
+
+def _rules_of_all_uses(sender: SenderGroup, listing: Rules) -> dict[Family, list[NameRule | None]]:
+    """Return the rule that decides about a name for each port and transport, by family."""
     specs = [
         SpecRules(tuple(rule for rule in rules if _may_take_name(rule, listing, looks_up)), looks_up)
         for rules, looks_up in sender.specs_with_names
     ]
     uses = list(_uses([rule for spec in specs for rule in spec.rules]))
-    by_family = {
-        family: [_decide_name(specs, _Target(listing, None, family, *use)).rule for use in uses] for family in FAMILIES
+    return {
+        family: [_decide_name(specs, Target(listing, None, family, *use)).rule for use in uses] for family in FAMILIES
     }
-    families = tuple(
-        key for key, some in by_family.items() if not all(rule and rule.action == "reject" for rule in some)
-    )
-    if not families:
-        return NameDecision(Treatment.REJECT, max(filter(None, by_family[4]), key=lambda rule: rule.takes_every_port))
-    decision = _open_treatment(sender, listing, [rule for family in families for rule in by_family[family] if rule])
-    # The kernel closes a family for a name that no rule lists, so its answer can stay true.
-    is_listed = any(rule in listing for rules in by_family.values() for rule in rules)
-    return (
-        decision._replace(families=families) if is_listed or decision.treatment is not Treatment.FORWARD else decision
-    )
 
 
 def _open_treatment(sender: SenderGroup, listing: Rules, rules: Sequence[NameRule]) -> NameDecision:
@@ -414,11 +364,3 @@ def _remember(sender: SenderGroup, key: Hashable, decision: T) -> T:
         sender.decisions.clear()
     sender.decisions[key] = decision
     return decision
-
-
-def _is_localhost(address: Address) -> bool:
-    return address.number == 0 or LOOPBACK[address.family].contains(address.family, address.number)
-
-
-def _text(address: Address) -> str:
-    return format_address(address.family, address.number)
