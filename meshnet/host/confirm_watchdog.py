@@ -1,5 +1,6 @@
 """The process that rolls back an unconfirmed change in its own network namespace. ``confirm.py`` starts it."""
 
+import contextlib
 import os
 import pickle
 import signal
@@ -10,6 +11,7 @@ from typing import BinaryIO
 
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE
+from meshnet.core.kernel.process.own_modules import keep_own_modules
 from meshnet.core.model.errors import BusyError, MeshnetError, StoreError
 from meshnet.core.model.plan import Plan
 from meshnet.core.reconciler.restorable import rollback_plan
@@ -29,6 +31,8 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    with contextlib.suppress(OSError):
+        keep_own_modules()
     if os.fork():
         os._exit(0)
     null = os.open(os.devnull, os.O_RDWR)

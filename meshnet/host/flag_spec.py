@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.errors import InvalidValue, SpecError, UsageError
@@ -17,15 +17,17 @@ from meshnet.core.model.ports import PortRange
 from meshnet.core.model.proxy_address import ProxyAddress, parse_proxy_url
 from meshnet.core.model.resolver_address import parse_resolver_flag
 from meshnet.core.model.spec import SpecSource
+from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
 from meshnet.core.spec.host import HOST_HEADER, decode_host
 from meshnet.core.spec.host_fields import SENDERS
 from meshnet.core.spec.nodes import Mapping, to_node
 from meshnet.core.spec.shapes import ScalarList
+from meshnet.host.flag_names import FlagNames
 from meshnet.host.user_files import read_text
 from meshnet.proxy.policy.access import Rule, RuleIndex, parse_rules
 from meshnet.proxy.policy.file import parse_policy
-from meshnet.proxy.policy.no_proxy import full_names, is_exact_name, parse_direct
+from meshnet.proxy.policy.no_proxy import full_names, is_exact_name, parse_direct, skipped_entries
 from meshnet.proxy.policy.overlap import common_rules
 from meshnet.proxy.policy.rule_warnings import OVERRIDDEN, overriding_rule
 
@@ -47,6 +49,13 @@ NO_SITE = Rule("", "*.invalid")
 """These names never exist. Denying them makes meshnet answer the sender's DNS, even if all entries are addresses."""
 
 Patterns = tuple[list[Rule], list[Rule]]
+
+
+class _FlagRule(NamedTuple):
+    """The ``fields`` of a rule, and what messages call it."""
+
+    flag: str
+    fields: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +113,12 @@ def require_known_users(flags: Flags) -> None:
 
 def build_spec(flags: Flags, patterns: Patterns | None = None) -> HostSpec:
     """Return the spec, by default with the current content of the policy file. Raises UsageError or SpecError."""
-    senders = {key: _checked(key, texts) for key, texts in flags.senders.items() if texts}
-    rules = _rules(flags, senders, patterns or read_patterns(flags))
+    senders = _senders(flags)
+    patterns = patterns or read_patterns(flags)
     document: dict[str, Any] = {
         **HOST_HEADER,
         "name": flags.name or _default_name(senders),
-        "rules": rules,
+        "rules": [rule.fields for rule in _rules(flags, senders, patterns)],
         **_upstreams(flags),
     }
     if resolver := parse_resolver_flag(flags.resolver, has_proxy=flags.proxy is not None):
@@ -121,7 +130,17 @@ def build_spec(flags: Flags, patterns: Patterns | None = None) -> HostSpec:
     try:
         return replace(decode_host(root, "spec", _no_list), source=SpecSource())
     except SpecError as error:
-        raise UsageError(error.problems) from None
+        raise UsageError(list(map(flag_names(flags, patterns).reword, error.problems))) from None
+
+
+def flag_names(flags: Flags, patterns: Patterns) -> FlagNames:
+    """Return the flag behind each rule of ``build_spec``."""
+    senders = _senders(flags)
+    return FlagNames(flags.name or _default_name(senders), [rule.flag for rule in _rules(flags, senders, patterns)])
+
+
+def _senders(flags: Flags) -> dict[str, list[str]]:
+    return {key: _checked(key, texts) for key, texts in flags.senders.items() if texts}
 
 
 def read_patterns(flags: Flags) -> Patterns:
@@ -139,6 +158,8 @@ def read_patterns(flags: Flags) -> Patterns:
 def flag_warnings(flags: Flags, patterns: Patterns) -> Iterator[str]:
     """Yield a warning for each entry that may match less than the user expects."""
     allow, deny = patterns
+    if skipped := [printable(entry) for text in flags.direct for entry in skipped_entries(text)]:
+        yield f"--direct skips what is no host, domain or network: {', '.join(skipped)}"
     denied = RuleIndex(deny)
     direct = [rule for text in flags.direct for rule in parse_direct(text)]
     by_label: dict[str, list[Rule | None]] = {}
@@ -153,20 +174,19 @@ def flag_warnings(flags: Flags, patterns: Patterns) -> Iterator[str]:
         yield f"--direct {domain} leaves its subdomains to the proxy; to include them, write .{domain}"
 
 
-def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> list[dict[str, Any]]:
+def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> list[_FlagRule]:
     direct = _direct_patterns(flags, patterns[0])
     rules = [
-        {"from": {key: values}, **rule}
+        _FlagRule(rule.flag, {"from": {key: values}, **rule.fields})
         for key, values in senders.items()
-        for rule in _sender_rules(flags, patterns, direct, CLOSED_TOO[key])
+        for rule in _sender_rules(flags, patterns, direct, key)
     ]
     must_see = flags.is_confined or flags.deny or flags.is_logged
     if "users" in senders and must_see and flags.proxy and _is_loopback(flags.proxy.host):
         # Users keep localhost, where they could ask the upstream for any site themselves.
         to = {"cidrs": ["host"], "ports": [str(flags.proxy.port)]}
-        rules.append(
-            {"from": {"users": senders["users"]}, "to": to, "transport": "tcp", "action": "proxy", "via": UPSTREAM}
-        )
+        fields = {"from": {"users": senders["users"]}, "to": to, "transport": "tcp", "action": "proxy", "via": UPSTREAM}
+        rules.append(_FlagRule("--proxy", fields))
     return rules
 
 
@@ -177,8 +197,11 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: list[str]) -> Iterator[dict[str, Any]]:
-    """Yield the rules for one kind of sender, without ``from``. Only an entry that names them opens ``closed``."""
+def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, kind: str) -> Iterator[_FlagRule]:
+    """Yield the rules for one kind of sender, without ``from``. Only an entry that names them opens ``CLOSED_TOO``."""
+    closed = CLOSED_TOO[kind]
+    allow_flag = _with_policy("--allow", flags.allow, flags)
+    closing_flag = f"the allowlist ({allow_flag})" if flags.is_confined else OPTIONS[kind]
     allow, deny = patterns
     named_direct = _without_covered(direct[0], deny)
     remote_direct = _without_covered(direct[1], deny + named_direct)
@@ -192,24 +215,31 @@ def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: li
     if (only_denies or allows_only_addresses) and not any(map(_is_domain, deny)):
         deny = [*deny, NO_SITE]
     metadata = [METADATA] if flags.is_confined and "link" not in closed else []
-    yield from _each(deny, {"action": "reject"})
-    yield from _each(named_direct, unproxied)
+    yield from _each(_with_policy("--deny", flags.deny, flags), deny, {"action": "reject"})
+    yield from _each("--direct", named_direct, unproxied)
     if remote_direct:
-        yield from _each([rule for rule in allow if rule.host != "*"], allowed)
-        yield from _rejection(closed + metadata)
-        yield from _each(remote_direct, unproxied)
-        yield from _each([rule for rule in allow if rule.host == "*"], allowed)
+        yield from _each(allow_flag, [rule for rule in allow if rule.host != "*"], allowed)
+        yield from _rejection(closing_flag, closed + metadata)
+        yield from _each("--direct", remote_direct, unproxied)
+        yield from _each(allow_flag, [rule for rule in allow if rule.host == "*"], allowed)
         closed = metadata = []
     else:
-        yield from _each(allow, allowed)
+        yield from _each(allow_flag, allow, allowed)
     if flags.is_confined:
         if not allows_some:  # a rule with domains makes the proxy answer DNS, so that no name gets out
-            yield {"to": {"domains": ["*"]}, "action": "reject"}
+            yield _FlagRule(closing_flag, {"to": {"domains": ["*"]}, "action": "reject"})
         closed = ["any", *closed]
     elif not only_denies:
-        yield relayed
-    yield from _rejection(metadata)
-    yield from _rejection(closed)
+        yield _FlagRule("--proxy" if flags.proxy else OPTIONS[kind], relayed)
+    yield from _rejection(closing_flag, metadata)
+    yield from _rejection(closing_flag, closed)
+
+
+def _with_policy(flag: str, values: Sequence[str], flags: Flags) -> str:
+    """Return where the entries of ``--allow`` or ``--deny`` come from. Those of the policy file share their rules."""
+    if flags.policy is None:
+        return flag
+    return f"{flag} or --policy" if values else "--policy"
 
 
 def _without_covered(entries: list[Rule], earlier: list[Rule]) -> list[Rule]:
@@ -238,12 +268,12 @@ def _actions(flags: Flags, *, has_denials: bool) -> tuple[dict[str, str], dict[s
     return relayed, allowed, {"action": "proxy" if must_see and not flags.real_addresses else "direct"}
 
 
-def _each(entries: list[Rule], action: dict[str, str]) -> list[dict[str, Any]]:
-    return [{"to": to, **action} for to in _targets(entries)]
+def _each(flag: str, entries: list[Rule], action: dict[str, str]) -> list[_FlagRule]:
+    return [_FlagRule(flag, {"to": to, **action}) for to in _targets(entries)]
 
 
-def _rejection(cidrs: list[str]) -> list[dict[str, Any]]:
-    return [{"to": {"cidrs": cidrs}, "action": "reject"}] if cidrs else []
+def _rejection(flag: str, cidrs: list[str]) -> list[_FlagRule]:
+    return [_FlagRule(flag, {"to": {"cidrs": cidrs}, "action": "reject"})] if cidrs else []
 
 
 def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:

@@ -64,6 +64,16 @@ def is_claimed(namespace: Namespace, name: str) -> bool:
     return os.path.lexists(_supervisor_path(namespace, name))
 
 
+def supervisor_pids(namespace: Namespace) -> set[int]:
+    """Return the processes that have taken the lock of some spec."""
+    pattern = _supervisor_path(namespace, "*")
+    pids = set()
+    for path in pattern.parent.glob(pattern.name):
+        with contextlib.suppress(OSError, ValueError):
+            pids.add(int(path.read_bytes()))
+    return pids
+
+
 def is_locked(namespace: Namespace) -> bool:
     """Return whether a change of the namespace would have to wait for another process."""
     try:

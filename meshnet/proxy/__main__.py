@@ -117,6 +117,7 @@ async def _run(sidecar: Sidecar, writer: RecordWriter | None, limits: str) -> No
     answers: dict[Request, Callable[[], object]] = {
         "terminate": terminate,
         "interrupt": serving.cancel,
+        "quit": serving.cancel,
         "reload": reload,
         "reopen-log": report,
     }

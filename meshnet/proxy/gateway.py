@@ -248,11 +248,17 @@ class Gateway(Site):
                 note_server_address(connection, upstream)
             rules = self._get_rules()
             strict = rules.default_deny or not rules.deny.is_empty()
-            connection.filter = HelloFilter(partial(router.check_server_name, route, connection), strict=strict)
+            on_name = partial(self._on_server_name, route, connection)
+            connection.filter = HelloFilter(on_name, strict=strict, is_learning=self.events.destinations is not None)
         except BaseException:
             close_with_reset(upstream)
             raise
         return upstream
+
+    def _on_server_name(self, route: Route, connection: Connection, name: str) -> None:
+        self.router.check_server_name(route, connection, name)
+        if name != route.name:  # one connection can ask for several sites, and its record has only the last
+            self.events.announce(connection)
 
     async def allowed_addresses(self, host: str, port: int) -> tuple[str, ...]:
         """Return the addresses that a connection to ``host`` would try, or () if the proxy would get the name.

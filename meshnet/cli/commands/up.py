@@ -91,8 +91,8 @@ def up(
     `unwrap`, and prints `ready`. It then restores the rules after a flush, replaces a proxy that dies or hangs, and
     reloads changed lists. SIGHUP reads the specs again, and applies all or none. SIGUSR1 reopens the log.
 
-    Ctrl-C and SIGTERM remove the specs. If it is killed, the rules stay, so the selected traffic stops. To start at
-    boot, put the specs in /etc/meshnet and see `meshnet systemd`.
+    Ctrl-C and SIGTERM remove the specs. After SIGQUIT or a crash the rules stay, so the selected traffic stops until
+    the next `up`. To start at boot, put the specs in /etc/meshnet and see `meshnet systemd`.
 
     \b
     Examples:

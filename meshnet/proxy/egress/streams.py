@@ -82,8 +82,11 @@ class EgressAdmitter(Admitter):
             )
 
     def _set_filter(self, connection: Connection, route: Route) -> None:
-        if self._router.checks_server_names(route.group):
-            connection.filter = HelloFilter(partial(self._check_server_name, connection, route), strict=True)
+        strict = self._router.checks_server_names(route.group)
+        is_learning = self._open.events.destinations is not None
+        if strict or is_learning:
+            on_name = partial(self._on_server_name, connection, route)
+            connection.filter = HelloFilter(on_name, strict=strict, is_learning=is_learning)
 
     def _connect_without_task(self, connection: Connection, route: Route) -> bool:
         """Start the connection if it needs no lookup and no more than a SOCKS handshake. A task costs as much again."""
@@ -186,9 +189,10 @@ class EgressAdmitter(Admitter):
         if not is_logged:
             self.log.warn("connect", f"cannot connect {connection.client.host} -> {route}: {error_text(error)}")
 
-    def _check_server_name(self, connection: Connection, route: Route, name: str) -> None:
+    def _on_server_name(self, connection: Connection, route: Route, name: str) -> None:
         connection.server_name = name
-        self._router.check_server_name(route, name)
+        if self._router.checks_server_names(route.group):
+            self._router.check_server_name(route, name)
         if name != route.name:
             self._open.events.announce(connection)
 

@@ -8,22 +8,23 @@ import signal
 from collections.abc import Iterator
 from typing import Literal
 
-Request = Literal["terminate", "interrupt", "reload", "reopen-log"]
+Request = Literal["terminate", "interrupt", "quit", "reload", "reopen-log"]
 
 REQUESTS: dict[int, Request] = {
     signal.SIGTERM: "terminate",
     signal.SIGINT: "interrupt",
+    signal.SIGQUIT: "quit",
     signal.SIGHUP: "reload",
     signal.SIGUSR1: "reopen-log",
 }
-STOPS: tuple[Request, ...] = ("terminate", "interrupt")
+STOPS: tuple[Request, ...] = ("terminate", "interrupt", "quit")
 STOP_SIGNALS = tuple(number for number, request in REQUESTS.items() if request in STOPS)
 STRAY_SIGNALS = (signal.SIGUSR2, signal.SIGIO, signal.SIGPWR, signal.SIGTTOU)
 """These mean nothing here, and would end or suspend the process."""
 
 
 def ignore_all_but_stops() -> None:
-    """Let only SIGTERM and SIGINT end the process before it answers signals."""
+    """Let only the signals that ask to stop end the process before it answers signals."""
     for number in REQUESTS.keys() - STOP_SIGNALS:
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a handler isn't inherited
     for number in STRAY_SIGNALS:

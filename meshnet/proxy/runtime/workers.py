@@ -50,6 +50,9 @@ MAX_DEFAULT_WORKERS = 4
 STABLE_SECONDS = 1.0
 """A worker that ends sooner after its start waits before the next one, and twice as long each time."""
 MAX_PAUSE_SECONDS = 8.0
+SHORT_LIFE_SECONDS = 15.0
+MAX_SHORT_LIVES = 3
+"""After this many short lives in a row, a worker counts as failing until one lasts twice as long as the last."""
 
 Commands = Mapping[bytes, Callable[[Sequence[int]], None]]
 """Further commands, each with a function that takes the descriptors that came with it."""
@@ -106,6 +109,12 @@ class _Slot:
     unanswered: int = 0
     silent_seconds: float = 0.0
     stats: Stats = field(default_factory=Stats)
+    short_lives: int = 0
+    last_life_seconds: float = 0.0
+
+    def keeps_dying(self, now: float) -> bool:
+        has_recovered = self.control is not None and now - self.started > 2 * self.last_life_seconds + STABLE_SECONDS
+        return self.short_lives >= MAX_SHORT_LIVES and not has_recovered
 
     @property
     def is_hung(self) -> bool:
@@ -169,6 +178,11 @@ class Workers:
     def pids(self) -> list[int]:
         return [slot.pid for slot in self._slots if slot.control]
 
+    @property
+    def keep_dying(self) -> bool:
+        """Whether one of them ends again and again. The others can't do its work, such as DNS."""
+        return any(slot.keeps_dying(self._clock()) for slot in self._slots)
+
     def start_missing(self) -> list[socket.socket]:
         """Start the workers that don't run and needn't wait. Return their control sockets."""
         started = []
@@ -194,7 +208,9 @@ class Workers:
                 continue
             slot.control.close()
             slot.control = None
-            is_stable = self._clock() - slot.started > STABLE_SECONDS
+            slot.last_life_seconds = self._clock() - slot.started
+            slot.short_lives = slot.short_lives + 1 if slot.last_life_seconds < SHORT_LIFE_SECONDS else 0
+            is_stable = slot.last_life_seconds > STABLE_SECONDS
             slot.pause = 0 if is_stable else min(2 * slot.pause + 0.25, MAX_PAUSE_SECONDS)
             if slot.is_hung:
                 endings.append(f"has not answered for {HANG_SECONDS:g} s")

@@ -39,7 +39,8 @@ def describe_site(name: str) -> str:
 class HelloFilter(StreamFilter):
     """Calls ``check_name`` with the TLS server name before the server has the whole ClientHello.
 
-    With ``strict``, it also gets the host of each plain HTTP request, and what cannot be read is refused.
+    With ``strict``, it also gets the host of each plain HTTP request, and what cannot be read is refused. With
+    ``is_learning``, it gets the same names, but nothing is refused.
     """
 
     watches_server = False
@@ -49,23 +50,19 @@ class HelloFilter(StreamFilter):
     _hello_offset: int | None = 0  # None while the client sends plain text
     _message_offsets: tuple[int, ...] = (MYSQL_SSL_REQUEST_BYTES,)
 
-    def __init__(self, check_name: Callable[[str], None], *, strict: bool) -> None:
+    def __init__(self, check_name: Callable[[str], None], *, strict: bool, is_learning: bool = False) -> None:
         self._check_name = check_name
         self._strict = strict
+        self._reads_requests = strict or is_learning
         self._data = bytearray()
 
     def from_client(self, data: bytes) -> bytes:
         is_first = data and not (self._is_past_hello or self._data)
         if is_first and data[0] != HANDSHAKE:
-            self._requests = RequestHosts(self._check_name) if self._strict else None
+            self._requests = RequestHosts(self._check_name) if self._reads_requests else None
             self._is_past_hello = HTTP_OR_SOCKS.match(data) is not None
         if self._requests is not None:
-            try:
-                self._requests.feed(data)
-            except ValueError as error:
-                raise NotAllowed(f"cannot check the host of an HTTP request: {error}") from error
-            if self._requests.finished:
-                self._requests = None
+            self._follow_requests(self._requests, data)
         if not self._is_past_hello:
             data = self._follow_hello(data)
         self.finished = self._is_past_hello and self._requests is None
@@ -73,6 +70,16 @@ class HelloFilter(StreamFilter):
 
     def payload_bytes(self) -> int:
         return self._requests.body_bytes if self._requests else 0
+
+    def _follow_requests(self, requests: RequestHosts, data: bytes) -> None:
+        try:
+            requests.feed(data)
+        except ValueError as error:
+            if self._strict:
+                raise NotAllowed(f"cannot check the host of an HTTP request: {error}") from error
+            self._requests = None
+        if requests.finished:
+            self._requests = None
 
     def _follow_hello(self, data: bytes) -> bytes:
         if not data:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # it imports asyncio, which a watcher without proxies has no 
 POLL_SECONDS = 0.5
 MAX_POLL_SECONDS = 2.0
 DRAIN_SECONDS = 3.0
+KEEPS_DYING = "a process of the proxy keeps ending soon after its start; its log says why"
 MAX_PROBLEMS = 4
 MAX_RETIRED = 16
 """The most earlier sets of workers that may still be finishing their connections."""
@@ -73,7 +74,10 @@ class Service(abc.ABC):
 
     def problems(self) -> list[str]:
         """Return the reasons why it doesn't serve all that it should."""
-        return [self._goal.problem] if self._goal.problem else []
+        problems = [self._goal.problem] if self._goal.problem else []
+        if self.workers is not None and self.workers.keep_dying:
+            problems.append(KEEPS_DYING)
+        return problems
 
     def unmet(self) -> list[Unmet]:
         return [Unmet(self.name, problem) for problem in self._reported]

@@ -17,6 +17,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Self
 
 from meshnet.core.kernel.netns import Namespace
+from meshnet.core.kernel.process.own_modules import keep_own_modules
 from meshnet.core.kernel.process.readable import await_readable
 from meshnet.core.model.errors import MeshnetError, ToolError, describe_error
 from meshnet.host.backlog import Backlog, BacklogFile, Unmet
@@ -24,7 +25,7 @@ from meshnet.proxy.connection_log import STDERR_FD
 from meshnet.proxy.limited_log import protect_streams, report_dropped
 from meshnet.proxy.runtime.signals import STOPS, Request, ignore_all_but_stops, read_requests, signal_pipe
 from meshnet.service.goal import Clock
-from meshnet.service.supervisor.events import EventHub
+from meshnet.service.supervisor.events import EventHub, say
 from meshnet.service.supervisor.service import DRAIN_SECONDS as DRAIN_SECONDS
 from meshnet.service.supervisor.service import MAX_POLL_SECONDS as MAX_POLL_SECONDS
 from meshnet.service.supervisor.service import POLL_SECONDS, Service
@@ -35,15 +36,20 @@ DEFERRED_POLL_SECONDS = 0.05
 
 
 def prepare_process() -> None:
-    """Let neither a stuck or lost reader of the output nor an early SIGHUP stop a long-running command."""
+    """Keep a stuck or lost reader of the output, an early SIGHUP and an upgrade from stopping this command."""
     protect_streams()
     ignore_all_but_stops()
+    try:
+        keep_own_modules()
+    except OSError as error:
+        say(f"warning: cannot copy meshnet's modules, so restart it right after an upgrade: {describe_error(error)}")
 
 
 class Supervisor:
     """The loop that runs services and tasks.
 
     It is a context manager, in which signals wait for ``run``. ``events`` gets the events of workers and tasks.
+    ``stops`` has the requests to stop so far.
 
     With ``needs_proxies``, a proxy that lacks files or whose workers don't start is an error instead of a warning.
     """
@@ -59,6 +65,7 @@ class Supervisor:
     ) -> None:
         self.services: dict[Hashable, Service] = {}
         self.signals = -1
+        self.stops: list[Request] = []
         self.events = events or EventHub()
         self._warn = warn
         self._writer = self.events.writer
@@ -113,6 +120,10 @@ class Supervisor:
             return bool(stops)
         finally:
             self._close_all()
+
+    def pause(self) -> bool:
+        """Wait for a moment after ``run``. Return False once a second signal says that the user won't wait."""
+        return len(self.stops) < 2 and self._pause_before(math.inf, ())
 
     def step_soon(self) -> None:
         """Let the services act on a change in this round."""
@@ -197,6 +208,7 @@ class Supervisor:
         """Do what the signals ask for, and return the requests to stop."""
         requests = read_requests(self.signals)
         stops = [request for request in requests if request in STOPS]
+        self.stops += stops
         if "reopen-log" in requests or "reload" in requests:  # many logrotate files send SIGHUP
             self._reopen_log()
         if "reopen-log" in requests:

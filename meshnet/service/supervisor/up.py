@@ -8,23 +8,28 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace, open_namespace, require_capabilities
 from meshnet.core.kernel.process.locks import NamespaceLock
-from meshnet.core.model.errors import MeshnetError, ToolError, UsageError
+from meshnet.core.model.errors import BusyError, MeshnetError, SpecError, ToolError, UsageError
 from meshnet.core.model.host_spec import AnySpec, HostRule, HostSpec, Targets
+from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.host import confirm, flag_spec
 from meshnet.host.applied_specs import use_own_proxy
 from meshnet.host.change_results import Changes
+from meshnet.host.flag_names import FlagNames
 from meshnet.host.locks import is_claimed
 from meshnet.host.reapply import Apply
 from meshnet.host.relayed_connections import describe_reset, reset_relayed
 from meshnet.host.store import read_store
 from meshnet.host.upstream_passwords import Passwords, upstream_address
 from meshnet.host.user_files import as_spec, spec_directory
+from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.events.advice import FlagAdvice, advise_for_spec
 from meshnet.proxy.events.learning import LearnedPolicy
+from meshnet.proxy.events.terminal import describe_refusal
 from meshnet.proxy.policy.access import AccessRules, RuleIndex, build_access_rules
 from meshnet.proxy.runtime.limits import require_files
 from meshnet.service.goal import Clock
@@ -33,12 +38,23 @@ from meshnet.service.reloads import EDIT_SECONDS, Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log, say
 from meshnet.service.supervisor.followers import await_followers
+from meshnet.service.supervisor.listeners import HANDOVER_POLL_SECONDS
 from meshnet.service.supervisor.services import Supervisor
 from meshnet.service.supervisor.stored_proxies import Options, StoredProxies
+from meshnet.service.supervisor.successors import await_successor
 from meshnet.service.watch import list_files
 from meshnet.service.watch.forked_job import Failed, ForkRunner
 from meshnet.service.watch.log import Entry, Log, failed_reload, warn_to
 from meshnet.service.watch.loop import Watcher
+
+TAKE_OVER_SECONDS = 3.0
+
+
+class _Wording(NamedTuple):
+    """What a reload, which runs in a child, has learned for the messages about flags."""
+
+    access: AccessRules
+    flag_names: FlagNames
 
 
 class SpecArguments:
@@ -53,6 +69,7 @@ class SpecArguments:
         self._policy_state: list_files.Signature | None = None
         self._missing_since = math.inf
         self.access = build_access_rules()
+        self.flag_names = FlagNames()
 
     def read(self, *, warns: bool = True) -> list[AnySpec]:
         """Return the specs. Raises a MeshnetError if one is invalid, or a password can't be read."""
@@ -75,7 +92,15 @@ class SpecArguments:
             for warning in flag_spec.flag_warnings(flags, patterns):
                 say(f"warning: {warning}")
         self.access = AccessRules(RuleIndex(allow), RuleIndex(deny), flags.is_confined)
+        self.flag_names = flag_spec.flag_names(flags, patterns)
         return spec
+
+    def reword(self, messages: Sequence[str]) -> tuple[str, ...]:
+        """Return messages that name flags instead of the rules which they stand for."""
+        return tuple(map(self.flag_names.reword, messages))
+
+    def _describe(self, record: ConnectionRecord) -> str:
+        return self.flag_names.reword(describe_refusal(record))
 
     def open_events(self, specs: Sequence[AnySpec], log_path: str | None, learn_path: str | None) -> EventHub:
         """Return the readers of the events, with advice in the words of the command line. Raises UsageError."""
@@ -92,7 +117,8 @@ class SpecArguments:
                 raise UsageError("--learn sees only relayed or refused traffic", hint="add a rule with `action: proxy`")
             others = {"--policy": self.policy, "--log": log_path}
             learned = LearnedPolicy(learn_path, say, advice.is_undecided if has_allowlist else None, others)
-        return EventHub(open_log(log_path), learned, advice.advise if flags else advise_for_spec, is_attended=True)
+        advise = advice.advise if flags else advise_for_spec
+        return EventHub(open_log(log_path), learned, advise, is_attended=True, describe=self._describe)
 
     def note_policy(self) -> None:
         """Remember the state of the policy file, which is about to be read."""
@@ -111,6 +137,22 @@ class SpecArguments:
         self._missing_since = min(self._missing_since, clock())
         was_file = last is not None and last.is_regular
         return was_file and clock() >= self._missing_since + EDIT_SECONDS
+
+
+def _take_over(namespace: Namespace, proxies: StoredProxies, names: Sequence[str]) -> None:
+    """Take the specs' locks, which a predecessor may be about to give up. Raises BusyError."""
+    deadline = time.monotonic() + TAKE_OVER_SECONDS
+    while True:
+        try:
+            with NamespaceLock(namespace):  # which creates the folder of the other locks
+                for name in names:
+                    proxies.hold(name)
+        except BusyError:
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(HANDOVER_POLL_SECONDS)
+        else:
+            return
 
 
 def _rejects_the_rest(rule: HostRule) -> bool:
@@ -134,7 +176,7 @@ class Up:
     learn_path: str | None = None
 
     def run(self, log_path: str | None, workers: int | None, on_ready: Callable[[], None]) -> None:
-        """Return after SIGTERM or SIGINT. An error leaves the rules, as a crash does."""
+        """Return after a signal to stop. SIGQUIT and an error leave the rules, as a crash does."""
         specs = self.source.read()
         require_capabilities(("CAP_NET_ADMIN",), "changing the rules")
         if use_own_proxy(specs):
@@ -149,17 +191,26 @@ class Up:
             supervisor.report_in(namespace)
             proxies = StoredProxies(supervisor, namespace, lambda entry: entry.name in names, self.log, options)
             with contextlib.closing(proxies):
-                with NamespaceLock(namespace):  # which creates the folder of the other locks
-                    for name in names:
-                        proxies.hold(name)
+                _take_over(namespace, proxies, names)
                 self.change(specs)
                 del specs  # their lists can be long
-                watcher = Watcher(namespace, self.log, None, self.apply, waits=True)
+                watcher = Watcher(namespace, self._log_reworded, None, self.apply, waits=True)
                 tasks = [_Reloads(self, names, proxies), watcher, proxies, refusals]
                 supervisor.run(tasks, partial(self._announce, namespace, on_ready))
-            self._remove(names)
+            self._end(supervisor, namespace, names)
         if events.has_failed:
             raise ToolError(f"{self.learn_path} is incomplete", hint="see the lines above")
+
+    def _log_reworded(self, entry: Entry) -> None:
+        self.log(Entry(entry.event, self.source.flag_names.reword(entry.message), entry.causes, entry.details))
+
+    def _end(self, supervisor: Supervisor, namespace: Namespace, names: Sequence[str]) -> None:
+        if supervisor.stops == ["terminate"]:
+            await_successor(namespace, lambda: all(is_claimed(namespace, name) for name in names), supervisor.pause)
+        if "quit" in supervisor.stops:
+            self.log(Entry("stopped", f"left the rules of {', '.join(names)} for the next meshnet up"))
+        else:
+            self._remove(names)
 
     def _announce(self, namespace: Namespace, on_ready: Callable[[], None]) -> None:
         for warning in await_followers(namespace):
@@ -167,10 +218,15 @@ class Up:
         on_ready()
 
     def change(self, specs: Sequence[AnySpec]) -> None:
+        reword = self.source.reword
         with Session(CURRENT_NAMESPACE, self.backend) as session:
             confirm.require_none(session.namespace)
-            changes = apply_set(session, specs, self.apply, reset_connections=self.resets_connections)
-        self.on_applied(changes)
+            try:
+                changes = apply_set(session, specs, self.apply, reset_connections=self.resets_connections)
+            except SpecError as error:
+                error.problems = reword(error.problems)
+                raise
+        self.on_applied(replace(changes, warnings=reword(changes.warnings), notices=reword(changes.notices)))
 
     def _remove(self, names: Sequence[str]) -> None:
         """Remove the specs, except those that a successor has taken over during the drain."""
@@ -187,7 +243,7 @@ class Up:
             self.log(Entry("stopped", f"removed {name}"))
 
 
-class _Reloads(Reloads[AccessRules]):
+class _Reloads(Reloads[_Wording]):
     """Applies the specs again on SIGHUP, and when the policy file changes."""
 
     def __init__(self, up: Up, names: Sequence[str], proxies: StoredProxies) -> None:
@@ -205,18 +261,19 @@ class _Reloads(Reloads[AccessRules]):
         self._up.source.note_policy()
         super().reload()
 
-    def attempt(self) -> AccessRules:
+    def attempt(self) -> _Wording:
         specs = self._up.source.read(warns=not self._goal.is_retry)
         if {spec.name for spec in specs} != set(self._names):
             raise UsageError("the name of a spec has changed", hint="restart meshnet up")
         self._up.change(specs)
-        return self._up.source.access
+        return _Wording(self._up.source.access, self._up.source.flag_names)
 
     def log_failure(self, failure: Failed, /) -> None:
         self._up.log(failed_reload(failure))
 
-    def on_success(self, access: AccessRules, /) -> None:
-        self._up.source.access = access
+    def on_success(self, wording: _Wording, /) -> None:
+        self._up.source.access = wording.access
+        self._up.source.flag_names = wording.flag_names
         self._awaits_proxies = True
 
     def after_step(self) -> None:

@@ -54,7 +54,7 @@ LAZY_MODULES = (
     "conntrack.affected",
     "conntrack.zones",
 )
-"""A repair would otherwise import these each time, and after an upgrade from another version."""
+"""A repair would otherwise import these each time."""
 
 
 @dataclass(frozen=True, slots=True)
