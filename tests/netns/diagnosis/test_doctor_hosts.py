@@ -208,7 +208,9 @@ def test_a_gateway_that_otherwise_masquerades(backend, tmp_path):
         site.answers(patience=2)
         diagnosis = diagnose(site)
         assert [finding.kind for finding in diagnosis] == ["client-address"]
-        assert all(path.server_sees == path.source for path in diagnosis.checked if path.direction == "forwarded")
+        # A private address reaches a public server only through some later NAT, so doctor doesn't say what that sees.
+        forwarded = [path for path in diagnosis.checked if path.direction == "forwarded"]
+        assert {(path.result, path.proxy_port, path.server_sees) for path in forwarded} == {("works", 15001, None)}
         site.dial()
         assert site.answers(patience=1000)[f"client to {FAR[4]} port 80"].keeps_address
 
