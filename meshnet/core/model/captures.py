@@ -20,6 +20,9 @@ Action = Literal["tproxy", "redirect", "reject", "direct", "forward", "proxy"]
 Direction = Literal["in", "out"]
 Role = Literal["outbound-proxy", "inbound-proxy", "dns-proxy"]
 
+NAMES_ORIGIN = "proxy.names"
+"""The origin of the captures for synthetic addresses."""
+
 
 @value
 class Addresses:

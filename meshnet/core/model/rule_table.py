@@ -12,11 +12,11 @@ from functools import cached_property
 from typing import NamedTuple
 
 from meshnet.core.model.captures import Addresses, Selector
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Family, parse_address
 from meshnet.core.model.name_policy import FAMILIES, NameRule, Rules, SenderGroup
 from meshnet.core.model.value import rare_value, replace
 
-MAX_REMEMBERED_GROUPS = 1024
+MAX_REMEMBERED = 1024
 
 
 def rows_of(mask: int) -> Iterator[int]:
@@ -167,10 +167,19 @@ class SharedPort:
         self.mask = mask
         self._selectors = selectors
         self._groups: dict[int, SenderGroup] = {}
+        self._by_client: dict[str, SenderGroup | None] = {}
 
     @property
     def is_local(self) -> bool:
         return self._selectors[0].direction == "out"
+
+    def group_of_client(self, host: str) -> SenderGroup | None:
+        """Like ``group_at``, for a socket's address. The result is kept, because every connection asks."""
+        if host not in self._by_client:
+            if len(self._by_client) >= MAX_REMEMBERED:
+                self._by_client.clear()
+            self._by_client[host] = self.group_at(*parse_address(host.partition("%")[0]))
+        return self._by_client[host]
 
     def group_at(self, family: Family, address: int) -> SenderGroup | None:
         """Return the group of the sender with this address, or None if no rule sends it to the proxy."""
@@ -182,7 +191,7 @@ class SharedPort:
         mask = self.mask & source.mask
         if not self.table.serves(mask):
             return None
-        if len(self._groups) >= MAX_REMEMBERED_GROUPS:
+        if len(self._groups) >= MAX_REMEMBERED:
             self._groups.clear()
         selectors = tuple(replace(selector, sources=source.addresses) for selector in self._selectors)
         group = replace(self.table.group(self.port, mask, selectors), sources=source.addresses)

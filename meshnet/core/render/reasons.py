@@ -79,6 +79,7 @@ RULE_REASONS = {
     "names.",
     "*.capture.listener*": "Choose the port of meshnet's proxy that tells it which rules this client has.",
     "*.capture.enter *.capture.routed *.capture.rules": "Go through the spec's rules in their order.",
+    "*.capture.sealed": "Skip the exemptions for a connection that the mangle table has selected for the proxy.",
     "*.capture.judged": "Skip the connections that the mangle table has already let pass.",
     "*.capture.own *.capture.broadcast *.capture.on-link": "A rule for any address leaves out this host, broadcasts, "
     "multicast and link-local addresses.",

@@ -7,10 +7,9 @@ import pickle
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
 from itertools import accumulate, pairwise
 
-from meshnet.core.model.cidr import Cidr, Family, parse_address
+from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.name_policy import SenderGroup
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.core.model.rule_table import SharedPort
@@ -52,7 +51,7 @@ class EgressPlan:
         shared = self.shared.get(port)
         if shared is None:
             return self.groups.get(port)
-        return shared.group_at(*_parse_client(client))
+        return shared.group_of_client(client)
 
     def examples(self) -> tuple[SenderGroup, ...]:
         """Return groups that together have every rule."""
@@ -74,11 +73,6 @@ class EgressPlan:
         data, *lists = (memoryview(file)[start:end] for start, end in pairwise(offsets))
         plan: EgressPlan = pickle.loads(data, buffers=lists)  # noqa: S301 (the supervisor's)
         return plan
-
-
-@lru_cache(maxsize=1024)
-def _parse_client(host: str) -> tuple[Family, int]:
-    return parse_address(host.partition("%")[0])
 
 
 Plan = EgressPlan  # deprecated

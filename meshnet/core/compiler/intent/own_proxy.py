@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from meshnet.core.compiler.intent.sender_groups import SenderGroups
 from meshnet.core.compiler.intent.sender_overlap import common_ranges, leaves_for
+from meshnet.core.model.captures import NAMES_ORIGIN as NAMES_ORIGIN
 from meshnet.core.model.captures import Addresses, Capture, Destinations, Fork
 from meshnet.core.model.cidr import LINK_LOCAL
 from meshnet.core.model.domains import with_ports
@@ -25,7 +26,6 @@ from meshnet.core.model.ranges import Ranges
 from meshnet.core.model.value import replace
 
 DNS_ORIGIN = "proxy.dns"
-NAMES_ORIGIN = "proxy.names"
 TCP_AND_UDP: tuple[Transport, ...] = ("tcp", "udp")
 DNS_PORTS = ((DNS_PORT, DNS_PORT),)
 RESOLVERS = Destinations(Addresses.of(LINK_LOCAL.values()), FAMILIES, own=True)

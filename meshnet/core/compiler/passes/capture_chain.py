@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import takewhile
 
@@ -19,12 +19,17 @@ from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import CHAIN_PREFIX
 from meshnet.core.model.rule_id import host_step
 from meshnet.core.model.sender_tree import after_tree
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import destination
 from meshnet.core.rules.extensions.admitted import Admitted
 from meshnet.core.rules.extensions.connlabel import SetLabel
+from meshnet.core.rules.extensions.protocol import TCP
 from meshnet.core.rules.extensions.verdicts import Return
 from meshnet.core.rules.match import Target
 from meshnet.core.rules.program import SpecRule
+
+MANY_CAPTURES = 24
+"""From this many on, further chains are worth the rules that they let a packet skip."""
 
 
 class CaptureChain:
@@ -100,8 +105,12 @@ class CaptureChain:
         if any(capture.selector.destinations and capture.selector.destinations.remote for capture in captures):
             self._split_off_near(chain, captures, name, step, then)
             scope = "remote"
+        origin = captures[0].origin
+        if scope == "remote" and len(captures) >= MANY_CAPTURES:
+            self._split_off_tcp(chain, captures, name, step, then)
+            captures = list(_without_tcp(captures))
         self._add(chain, captures, name, scope)
-        self._end(chain, then, captures[0].origin, name, step)
+        self._end(chain, then, origin, name, step)
 
     def _split_off_near(self, chain: Chain, captures: Sequence[Capture], name: str, step: str, then: Target) -> None:
         """Give the destinations that ``any`` leaves out a chain of their own, so that other rules needn't test them."""
@@ -117,6 +126,15 @@ class CaptureChain:
         for family in draft.families:
             on_link = destination((LINK_LOCAL[family], MULTICAST[family]))
             draft.add(chain, f"{step}.on-link", [on_link], leave, origin, family, name)
+
+    def _split_off_tcp(self, chain: Chain, captures: Sequence[Capture], name: str, step: str, then: Target) -> None:
+        """Give TCP a chain of its own. Most captures need a rule for each transport, and a packet then meets one."""
+        origin = captures[0].origin
+        table, parent_name = chain
+        tcp = (table, f"{parent_name}_TCP")
+        self._add(tcp, _only_tcp(captures), name, "remote")
+        self._end(tcp, then, origin, name, step)
+        self._draft.add(chain, f"{step}.rules", [TCP], go_to(self._draft, tcp), origin, spec=name)
 
     def _end(self, chain: Chain, then: Target, origin: str, name: str, step: str) -> None:
         rules = self._draft.rules(chain)
@@ -140,6 +158,26 @@ class CaptureChain:
                 draft.add(chain, rule_id, matches, target, capture.origin, family, name)
             if repeats_lists(capture.selector):
                 draft.prefer_sets(chain, start)
+
+
+def _only_tcp(captures: Iterable[Capture]) -> Iterator[Capture]:
+    previous = None
+    for capture in captures:
+        transports = capture.selector.transports
+        selector = replace(capture.selector, transports=("tcp",))
+        is_hidden = selector == previous  # as is the rejection of what a proxy can't carry
+        if (transports is None or "tcp" in transports) and not is_hidden:
+            yield replace(capture, selector=selector) if transports else capture
+            previous = selector
+
+
+def _without_tcp(captures: Iterable[Capture]) -> Iterator[Capture]:
+    for capture in captures:
+        transports = capture.selector.transports
+        if transports is None:
+            yield capture
+        elif "udp" in transports:
+            yield replace(capture, selector=replace(capture.selector, transports=("udp",)))
 
 
 def _wide_traffic(selector: Selector) -> Selector:

@@ -15,17 +15,24 @@ from functools import cached_property, partial
 
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
 from meshnet.core.compiler.passes import bound_interfaces, forwarded_exits, seal, spoof_guards, tproxy, tunnels
-from meshnet.core.compiler.passes.capture_chain import CaptureChain, capture_label, chain_name, generation
+from meshnet.core.compiler.passes.capture_chain import (
+    MANY_CAPTURES,
+    CaptureChain,
+    capture_label,
+    chain_name,
+    generation,
+)
 from meshnet.core.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.core.compiler.passes.outbound import TRACKED_UDP
 from meshnet.core.compiler.passes.selectors import alternatives
-from meshnet.core.compiler.passes.sender_chains import Subchains, TreeWriter
+from meshnet.core.compiler.passes.sender_chains import Subchains, TreeWriter, go_to
 from meshnet.core.model import labels
-from meshnet.core.model.captures import Capture, CaptureList
+from meshnet.core.model.captures import NAMES_ORIGIN, Capture, CaptureList
 from meshnet.core.model.captures import Direction as Direction
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import CHAIN_PREFIX, PROXY_ZONE_CHAIN, REJECT_LABEL_RULE, ZONE_SIDECAR
 from meshnet.core.model.ports import PortRange
+from meshnet.core.model.sender_tree import after_tree
 from meshnet.core.rules.extensions.connlabel import HasLabel, SetLabel, lacks_label
 from meshnet.core.rules.extensions.connmark import SetConnectionMark
 from meshnet.core.rules.extensions.conntrack import in_direction, in_state
@@ -91,7 +98,28 @@ class _Chains:
         if self._direction == "out":
             # Skip every proxy's own traffic in nat, so that no spec redirects it.
             chain.exempt_proxies(self._draft.intent.captures if self._table == "nat" else (self._spec,))
+        elif self._table == "nat" and len(self._captures) >= MANY_CAPTURES and self._has_the_only_proxy():
+            self._add_shortcut(name, acting)
         chain.decide(unrouted, self._spec.name, f"{self._direction}.capture")
+
+    def _has_the_only_proxy(self) -> bool:
+        """Return whether this spec's own proxy gets all that any spec proxies in this direction."""
+        proxied = list(_with_action(self._draft, self._direction, "tproxy", "redirect"))
+        return bool(proxied) and len(proxied) == sum(capture.is_own_proxy for capture in self._captures)
+
+    def _add_shortcut(self, chain: str, acting: list[Capture]) -> None:
+        """Let a connection that mangle has sealed and not rejected skip all but the redirects.
+
+        Only one of those can have sealed it. They are still matched, because ``status`` counts connections there.
+        """
+        redirects = [capture for capture in acting if capture.is_own_proxy]
+        for index, capture in enumerate(redirects):
+            if capture.origin == NAMES_ORIGIN and capture.selector.among:  # mangle has rejected the other clients
+                redirects[index] = after_tree(capture)
+        shortcut: tuple[TableName, str] = ("nat", f"{CHAIN_PREFIX}SEALED{self._number}")
+        CaptureChain(self._draft, shortcut, self._target, decision_id).decide(redirects, self._spec.name, "in.capture")
+        is_for_proxy: list[Match] = [HasLabel(labels.SEALED), lacks_label(labels.REJECTED)]
+        self._add(chain, "sealed", is_for_proxy, go_to(self._draft, shortcut), acting[0].origin)
 
     def _enter_for_new_connections(self, chain: str, acting: list[Capture]) -> None:
         origin = acting[0].origin

@@ -123,13 +123,14 @@ def test_each_connection_reaches_a_listener_with_its_senders_rules(number, monke
     if number % 2:
         monkeypatch.setattr(sender_groups, "MAX_GROUPS", 0)
     kind = random_kind(random)
-    specs = kind.specs(2)
+    repeats = 30 // len(kind.pattern) if number % 4 > 1 else 2  # long chains are split
+    specs = kind.specs(repeats)
     intent = translate(specs, Facts())
     policy = compile_policy(specs, Facts())
     plans = {name: build_plan(policy, name, dict.fromkeys(policy.hosts, tmp_path), {}) for name in policy.proxies}
     written = [spec_policy(spec, Facts()) for spec in specs]
     routers = [simulated_router(compile_specs(specs, Facts()), backend) for backend in BACKENDS]
-    flows = [random_connection(random, 2 * len(kind.pattern)) for _ in range(150)]
+    flows = [random_connection(random, repeats * len(kind.pattern)) for _ in range(150)]
     for flow in flows:
         prediction = predict_intent(intent, flow)
         assert {simulated(router, flow) for router in routers} == {prediction.port or prediction.disposition}, flow
