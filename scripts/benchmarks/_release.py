@@ -64,8 +64,8 @@ def _pod(load_binary: str, program: tuple[str, ...]) -> Iterator[_upstream.Site]
         with pod.entered():
             subprocess.run((*program, "apply", spec.name), check=True, capture_output=True, timeout=60)
         with (
-            start("server", (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)), pod) as server,
+            start("server", (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)), pod),
             start("sidecar", (*program, "sidecar", spec.name), pod) as proxy,
         ):
             workers = Path(f"/proc/{proxy.pid}/task/{proxy.pid}/children").read_text().split()
-            yield _upstream.Site(client, [proxy.pid, *map(int, workers)], POD, server.pid)
+            yield _upstream.Site(client, [proxy.pid, *map(int, workers)], POD)

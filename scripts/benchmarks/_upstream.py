@@ -69,7 +69,13 @@ class Site(NamedTuple):
 
 @contextlib.contextmanager
 def gateway(
-    load_binary: str, kind: str, sink_port: int, domains: int = 10, *options: str, program: tuple[str, ...] = ()
+    load_binary: str,
+    kind: str,
+    sink_port: int,
+    domains: int = 10,
+    *options: str,
+    program: tuple[str, ...] = (),
+    spec_text: str = OWN_SPEC,
 ) -> Iterator[Site]:
     """Build the network. meshnet's client connects to a name of its list, and the others' to an address."""
     with Network((4,)) as network, contextlib.ExitStack() as stack:
@@ -82,7 +88,7 @@ def gateway(
         if kind != "up":
             yield Site(client, [stack.enter_context(_start_peer(kind, router))], SERVER)
             return
-        spec = _write_spec(Path(stack.enter_context(tempfile.TemporaryDirectory())), domains)
+        spec = _write_spec(Path(stack.enter_context(tempfile.TemporaryDirectory())), domains, spec_text)
         argv = (*(program or module_command("meshnet")), "up", str(spec), *options)
         pid = stack.enter_context(start(kind, argv, router)).pid
         address = _resolve(client)
@@ -110,9 +116,9 @@ def _start_peer(kind: str, router: Namespace) -> Iterator[int]:
         yield child.pid
 
 
-def _write_spec(folder: Path, domains: int) -> Path:
+def _write_spec(folder: Path, domains: int, text: str = OWN_SPEC) -> Path:
     (folder / "names.txt").write_text("".join(f"*.site{number}.example\n" for number in range(domains)))
-    (folder / "spec.yaml").write_text(OWN_SPEC)
+    (folder / "spec.yaml").write_text(text)
     return folder / "spec.yaml"
 
 

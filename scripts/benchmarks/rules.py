@@ -1,6 +1,7 @@
 """Benchmark ``apply`` and ``status`` for Host specs of up to 1,000 rules. A spec of one rule is the floor.
 
-The router has 20 listening services, because the warnings check each of them.
+The router has 20 listening services, because the warnings check each of them. The first table is for a policy with
+meshnet's own proxy and many devices, and also has its connection rate.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import statistics
 import tempfile
 from pathlib import Path
 
+from benchmarks import _devices
 from benchmarks._router import BACKENDS, build_router, run_meshnet
 
 from meshnet.core.kernel.netns import Namespace
@@ -47,6 +49,8 @@ def forwards(size: int) -> list[str]:
 
 
 def run(rounds: int) -> bool:
+    are_devices_within_budget = _devices.report(rounds)
+    print()
     longest = 0.0
     with tempfile.TemporaryDirectory() as directory, Network() as network, contextlib.ExitStack() as stack:
         _, router, _ = build_router(network)
@@ -61,7 +65,7 @@ def run(rounds: int) -> bool:
                 cells = (", ".join(f"{seconds:.1f}" for seconds in cell) for cell in times)
                 print(f"| {rules.__name__} | {backend} | {' | '.join(cells)} |")
                 longest = max(longest, *times[-1])
-    return longest <= MAX_SECONDS
+    return are_devices_within_budget and longest <= MAX_SECONDS
 
 
 def measure(folder: Path, router: Namespace, rules: list[str], backend: str, rounds: int) -> list[float]:
