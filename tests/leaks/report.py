@@ -67,3 +67,8 @@ class Tally:
         lines += [line(kind, [self.rows[kind][column] for column in COLUMNS]) for kind in (FIRST_APPLY, *kinds)]
         lines += [line("total", map(self.total, COLUMNS)), LEGEND, "", "Checked:"]
         return "\n".join(lines + [f"{number:9} {check}" for check, number in sorted(self.checks.items())])
+
+
+def warns_of_lost_udp(output):
+    """Return whether meshnet has named a rule that overwrites the mark of UDP packets, as wg-quick's does."""
+    return any("udp" in line and BACKEND_ADVICE in line for line in output.splitlines())

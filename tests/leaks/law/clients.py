@@ -38,6 +38,10 @@ async def make_attempts(site, far_end, attempts, awaited, first_port, patience):
     return results
 
 
+def failed_at_lookup(ending):
+    return ending.startswith("the lookup")
+
+
 async def _attempt(attempt, sockets, far_end, results):
     address, step = attempt.flow().address, "the lookup"
     try:

@@ -5,19 +5,20 @@ import contextlib
 import json
 from collections import Counter
 from functools import partial
+from itertools import islice
 from random import Random
 from typing import NamedTuple
 
 from tests.leaks.commands import THIS_CHECKOUT
-from tests.leaks.law.clients import ANSWERED, make_attempts
+from tests.leaks.law.clients import ANSWERED, failed_at_lookup, make_attempts
 from tests.leaks.law.far_end import FarEnd
 from tests.leaks.law.judge import Judge
 from tests.leaks.law.sandbox import Sandbox, SandboxJudge, random_sandbox
 from tests.leaks.law.site import CommandFailed, PolicySite
-from tests.leaks.law.specs import ADDITIONS, HEADER, Generator, needs_proxy
+from tests.leaks.law.specs import ADDITIONS, HEADER, Generator, needs_proxy, with_crowd
 from tests.leaks.law.surroundings import GUARD_WARNING, Surroundings, random_neighbour, random_surroundings
 from tests.leaks.law.world import SENDERS, Attempt, random_attempt
-from tests.leaks.report import BACKEND_ADVICE, FAULT, LEAK, LOSS
+from tests.leaks.report import FAULT, LEAK, LOSS, warns_of_lost_udp
 
 ATTEMPTS = 160
 CONTROL_PORTS, TEST_PORTS = 20_000, 21_000
@@ -64,10 +65,11 @@ class Round(NamedTuple):
 
 
 class Result:
-    """``findings`` are pairs of a verdict and a text."""
+    """``findings`` are pairs of a verdict and a text. ``udp_losses`` counts the lost UDP for TPROXY."""
 
     def __init__(self):
         self.findings, self.checks, self.output = [], Counter(), ""
+        self.udp_losses = 0
 
 
 def draw(seed, backend, number, additions=tuple(ADDITIONS)):
@@ -82,6 +84,9 @@ def draw(seed, backend, number, additions=tuple(ADDITIONS)):
     specs = Generator(random, senders, additions).specs()
     surroundings = surroundings._replace(neighbour=random_neighbour(random, iptables))
     sandbox = random_sandbox(random, senders, ATTEMPTS + 1) if number % 3 == 1 else None
+    has_few_ports = any("ports" in spec.get("proxy", ()) for spec in specs)
+    if random.random() < 0.4 and not has_few_ports:
+        specs[0] = with_crowd(specs[0], random.randrange(2))
     return Round(backend, specs, surroundings, attempts, applied, sandbox)
 
 
@@ -92,8 +97,8 @@ def play(round_, patience, checkout=THIS_CHECKOUT):
 
     with contextlib.ExitStack() as stack:
         result = asyncio.run(main(PolicySite(stack, checkout)))
-    has_only_losses = {verdict for verdict, _ in result.findings} == {LOSS}
-    if has_only_losses and round_.backend != "nftables" and BACKEND_ADVICE in result.output:
+    has_only_lost_udp = 0 < len(result.findings) == result.udp_losses
+    if has_only_lost_udp and round_.backend != "nftables" and warns_of_lost_udp(result.output):
         result = play(round_._replace(backend="nftables"), patience, checkout)
         result.checks["rounds that needed nftables, as meshnet advised"] += 1
     return result
@@ -165,7 +170,10 @@ class _Player:
             self._result.checks.update(["attempts", *judge.checks()])
             subject = f"{attempt}, VPN {'up' if surroundings.is_vpn_up else 'down'}"
             findings = self._findings(judge, sightings[attempt], endings[attempt])
-            self._result.findings += [(verdict, f"{subject}: {text}") for verdict, text in findings][:1]
+            for verdict, text in islice(findings, 1):
+                self._result.findings.append((verdict, f"{subject}: {text}"))
+                is_marked_udp = attempt.transport == "udp" and judge.required_way == "tproxy"
+                self._result.udp_losses += verdict == LOSS and is_marked_udp and not failed_at_lookup(endings[attempt])
 
     def _findings(self, judge, sightings, ending):
         for sighting in sorted(sightings):

@@ -27,6 +27,7 @@ FILES = {
     **{f"below-{zone}.txt": [f"*.{zone}"] for zone in ZONES},
     **{f"some-{zone}.txt": [zone, *(f"try{n}.{zone}" for n in range(1, MAX_ATTEMPTS, 2))] for zone in ZONES},
 }
+CROWD = 40
 _LAN = {"from": {"interfaces": ["br-lan"]}}
 ADDITIONS = {
     "resolver": {"names": {"resolver": OTHER_RESOLVER[4]}},
@@ -51,6 +52,14 @@ def uses_own_proxy(spec):
 
 def has_domains(rule):
     return not {"domains", "domainFiles"}.isdisjoint(rule.get("to", ()))
+
+
+def with_crowd(spec, position):
+    """Insert rules for absent devices, so many that the proxy's ports are shared and it looks at source addresses."""
+    devices = [{"macs": [f"02:00:00:01:00:{number:02}"]} for number in range(3)]
+    devices += [{"cidrs": [f"172.20.0.{2 * number}"]} for number in range(CROWD)]
+    crowd = [{"from": device, "to": {"ports": [9000]}, "action": "reject"} for device in devices]
+    return spec | {"rules": [*spec["rules"][:position], *crowd, *spec["rules"][position:]]}
 
 
 class Generator:

@@ -10,8 +10,9 @@ from random import Random
 from typing import NamedTuple
 
 from tests.leaks.commands import THIS_CHECKOUT
-from tests.leaks.report import BACKEND_ADVICE, FAULT, LOSS
+from tests.leaks.report import FAULT, LOSS, warns_of_lost_udp
 from tests.leaks.sandboxes import open_sandbox
+from tests.leaks.service.clients import CONNECTION, STREAM
 from tests.leaks.service.commands import DISK, FOLDER, Command
 from tests.leaks.service.events import EVENTS
 from tests.leaks.service.judge import Judge, Stuck
@@ -54,12 +55,16 @@ class Result(NamedTuple):
 
 
 def play(round_):
-    """Play a round. If it loses traffic as meshnet has warned, follow the advice and play it again."""
+    """Play a round. If it loses UDP as meshnet has warned, follow the advice and play it again."""
     result = _play_apart(round_)
-    has_only_losses = {finding.partition(":")[0] for finding in result.findings} == {LOSS}
-    if has_only_losses and round_.backend != "nftables" and BACKEND_ADVICE in result.output:
+    has_only_lost_udp = result.findings and all(map(_is_lost_udp, result.findings))
+    if has_only_lost_udp and round_.backend != "nftables" and warns_of_lost_udp(result.output):
         return _play_apart(round_._replace(backend="nftables"))._replace(needed_nftables=True)
     return result
+
+
+def _is_lost_udp(finding):
+    return finding.startswith(f"{LOSS}:") and STREAM not in finding and CONNECTION not in finding
 
 
 def _play_apart(round_):
