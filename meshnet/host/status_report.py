@@ -21,6 +21,8 @@ MAX_ENTRY_LENGTH = 400
 MAX_BUSIEST = 10
 MAX_REFUSED = 30
 
+MAX_LISTED_PORTS = 8
+
 
 @dataclass(frozen=True, slots=True)
 class ProxyStatus:
@@ -251,8 +253,14 @@ def _proxy_lines(proxies: tuple[ProxyStatus, ...]) -> Iterator[str]:
     transports: dict[tuple[int, str], list[str]] = {}
     for proxy in proxies:
         transports.setdefault((proxy.port, proxy.problem), []).append(proxy.transport.upper())
+    ports: dict[tuple[str, str], list[int]] = {}
     for (port, problem), names in transports.items():
-        yield paragraph(f"{' and '.join(names)} port {port}: {problem or 'the proxy listens'}", "  ")
+        ports.setdefault((" and ".join(names), problem or "the proxy listens"), []).append(port)
+    for (kinds, state), numbers in ports.items():
+        if len(numbers) > MAX_LISTED_PORTS:
+            yield paragraph(f"{len(numbers):,} {kinds} ports between {numbers[0]} and {numbers[-1]}: {state}", "  ")
+        else:
+            yield from (paragraph(f"{kinds} port {port}: {state}", "  ") for port in numbers)
 
 
 def _health_lines(proxy: ProxyHealth) -> Iterator[str]:

@@ -11,11 +11,10 @@ seal decides: under ``Host`` specs, and for the local senders of a spec with ``o
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from itertools import takewhile
 from operator import is_not
-from typing import Any
 
 from meshnet.core.model.captures import Capture, CaptureList, Destinations, Fork, Selector, SenderTree
 from meshnet.core.model.cidr import LINK_LOCAL, LOCALHOST, LOOPBACK, MULTICAST, Cidr, Family
@@ -136,28 +135,40 @@ def _first_match(captures: Iterable[Capture], flow: Flow) -> Capture | None:
 def selects(selector: Selector, flow: Flow) -> bool:
     if selector.direction != flow.direction or (flow.direction, flow.interface) == ("in", "lo"):
         return False
-    if selector.macs is not None and flow.mac not in selector.macs:  # first, because a router has many such rules
-        return False
-    conditions: tuple[tuple[Any, Callable[[Any], bool]], ...] = (
-        (selector.interfaces, lambda names: any(_interface_matches(name, flow.interface) for name in names)),
-        (selector.sources, lambda sources: _in_ranges(sources.ranges(flow.family), flow.source)),
-        (selector.users, lambda ranges: _in_ranges(ranges, flow.uid)),
-        (selector.groups, lambda ranges: _in_ranges(ranges, flow.gid)),
-        (selector.cgroups, lambda paths: any(f"{flow.cgroup}/".startswith(f"{path}/") for path in paths)),
-        (selector.marks, lambda marks: any(mark.matches(flow.mark) for mark in marks)),
-        (selector.transports, lambda transports: flow.transport in transports),
-        (selector.destinations, lambda destinations: _is_destination(destinations, flow)),
-        (selector.ports, lambda ranges: _in_ranges(ranges, flow.port)),
-        (selector.among, lambda among: leaf_of(among.tree, flow) == among.leaf),
-        (selector.unless, lambda excluded: not any(selects(other, flow) for other in excluded)),
+    return _is_sender(selector, flow) and _is_traffic(selector, flow) and _is_in_tree(selector, flow)
+
+
+def _is_sender(selector: Selector, flow: Flow) -> bool:
+    interfaces = selector.interfaces
+    return (
+        (selector.macs is None or flow.mac in selector.macs)
+        and (selector.sources is None or _in_ranges(selector.sources.ranges(flow.family), flow.source))
+        and (interfaces is None or any(_interface_matches(name, flow.interface) for name in interfaces))
+        and (selector.users is None or _in_ranges(selector.users, flow.uid))
+        and (selector.groups is None or _in_ranges(selector.groups, flow.gid))
+        and (selector.cgroups is None or any(f"{flow.cgroup}/".startswith(f"{path}/") for path in selector.cgroups))
+        and (selector.marks is None or any(mark.matches(flow.mark) for mark in selector.marks))
     )
-    return all(values is None or holds(values) for values, holds in conditions)
+
+
+def _is_traffic(selector: Selector, flow: Flow) -> bool:
+    return (
+        (selector.transports is None or flow.transport in selector.transports)
+        and (selector.ports is None or _in_ranges(selector.ports, flow.port))
+        and (selector.destinations is None or _is_destination(selector.destinations, flow))
+    )
+
+
+def _is_in_tree(selector: Selector, flow: Flow) -> bool:
+    if selector.among and leaf_of(selector.among.tree, flow) != selector.among.leaf:
+        return False
+    return not any(_is_sender(excluded, flow) for excluded in selector.unless or ())
 
 
 def leaf_of(tree: SenderTree, flow: Flow) -> int:
     """Return the number that a tree gives the sender of a flow."""
     while isinstance(tree, Fork):
-        tree = next((subtree for selector, subtree in tree.branches if selects(selector, flow)), tree.otherwise)
+        tree = next((subtree for selector, subtree in tree.branches if _is_sender(selector, flow)), tree.otherwise)
     return tree
 
 
@@ -177,7 +188,7 @@ def _is_destination(destinations: Destinations, flow: Flow) -> bool:
 def _in_ranges(ranges: Ranges, number: int | None) -> bool:
     if number is None:
         return False
-    position = bisect_right(ranges, number, key=lambda pair: pair[0])
+    position = bisect_right(ranges, (number + 1,))
     return position > 0 and number <= ranges[position - 1][1]
 
 

@@ -292,7 +292,11 @@ class System:
 
     def has_pass(self, name: str) -> bool:
         """Return whether a compiler pass wrote one of the rules."""
-        return any(rule.id.has_pass(name) for rule in self.general_rules)
+        return name in self._passes
+
+    @cached_property
+    def _passes(self) -> set[str]:
+        return {name for rule in self.general_rules for name in rule.id.passes}
 
     @cached_property
     def addresses(self) -> dict[str, Address]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import cache
 from itertools import permutations
 from typing import NamedTuple
 
@@ -69,20 +70,20 @@ def _passages(policy: Policy, survey: Survey, services: Services) -> Iterator[Pa
     """Fill in a survey's classes, and yield a passage for each rule that the proxy would pass."""
     firewall, sender = survey.firewall, survey.sender
     passed: set[tuple[Culprit | None, str]] = set()
-    relays = {name: Relay(policy.hosts[name], group, services.resolvers) for name, group in sender.groups}
+    relay_of = cache(lambda name, group: Relay(policy.hosts[name], group, services.resolvers))
     for flows, verdict in (pair for root in _roots(firewall, sender, services) for pair in firewall.classes(root)):
         # ``any`` leaves link-local addresses out, so a remedy names them only if they are relayed.
         culprit = culprit_of(verdict)
         is_link_local = survey.place(flows) == "link"
         rule = verdict.hop.rule.display_text if verdict.hop and verdict.hop.rule else ""
-        is_relayed = False
-        if is_link_local or (culprit, rule) not in passed:
-            for name, relay in relays.items():
-                if culprit and (flow := relay.example(firewall, flows, verdict.link)):
-                    is_relayed = True
+        relaying: set[str] = set()
+        if culprit and (is_link_local or (culprit, rule) not in passed):
+            for name, group in sender.groups:
+                if name not in relaying and (flow := relay_of(name, group).example(firewall, flows, verdict.link)):
+                    relaying.add(name)
                     passed.add((culprit, rule))
                     yield Passage(culprit, rule, name, flow, survey)
-        if is_relayed or not is_link_local:
+        if relaying or not is_link_local:
             survey.classes.append((flows, verdict))
 
 

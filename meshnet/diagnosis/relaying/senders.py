@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import product
+from itertools import chain, product
 from typing import NamedTuple
 
 from meshnet.core.compiler.intent.policy import Policy
@@ -27,6 +27,7 @@ from meshnet.simulate.classes import contains, divide
 IDS = ((0, PROXY_ID - 1), (PROXY_ID + 1, MAX_ID))
 OTHER_MAC = "02:6d:65:73:68:00"
 SAMPLE_PORT = 443
+STEPS_PER_SENDER = 30
 
 Keys = frozenset[tuple[str, tuple[str, ...]]]
 """The ``from`` of a rule."""
@@ -36,7 +37,7 @@ class Sender(NamedTuple):
     """One kind of sender that uses the proxy.
 
     ``keys`` has only what the other rules test, so it also selects the senders that have more keys.
-    ``sources`` are an arriving sender's addresses. ``groups`` has its group in each proxy, with that spec's name.
+    ``sources`` are an arriving sender's addresses. ``groups`` has its groups in each proxy, with that spec's name.
     """
 
     flow: Flow
@@ -50,15 +51,16 @@ def find_senders(policy: Policy, firewall: Firewall) -> Iterator[Sender]:
     exempt = [capture.selector for spec in policy.capture_lists() for capture in spec.proxy]
     selectors = [*exempt, *policy.senders()]
     distinct = set()
-    for candidates in (_arriving(firewall, selectors), _local(firewall, selectors)):
-        for sender in candidates:
-            firewall.spend(len(selectors))
-            by_proxy = ((name, proxy.group_of(sender.flow)) for name, proxy in policy.proxies.items())
-            groups = tuple((name, group) for name, group in by_proxy if group)
-            identity = sender.keys, sender.sources, groups
-            if groups and identity not in distinct and not any(selects(selector, sender.flow) for selector in exempt):
-                distinct.add(identity)
-                yield sender._replace(groups=groups)
+    for alike in chain(_arriving(firewall, selectors), ([sender] for sender in _local(firewall, selectors))):
+        firewall.spend(len(selectors) + STEPS_PER_SENDER * len(alike))
+        flows = [sender.flow for sender in alike if not any(selects(selector, sender.flow) for selector in exempt)]
+        by_proxy = ((name, proxy.group_of(flow)) for flow in flows for name, proxy in policy.proxies.items())
+        groups = tuple(dict.fromkeys((name, group) for name, group in by_proxy if group))
+        sender = alike[0]
+        identity = sender.keys, sender.sources, groups
+        if groups and identity not in distinct:
+            distinct.add(identity)
+            yield sender._replace(groups=groups)
 
 
 def format_ranges(ranges: Ranges) -> tuple[str, ...]:
@@ -98,7 +100,8 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
         yield Sender(replace(flow, groups=(gid,)), _keys(keys), ((0, 0),))
 
 
-def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
+def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[list[Sender]]:
+    """Yield the senders, together if only the specs' MAC addresses tell them apart. One search serves them all."""
     family = firewall.family
     named = {match.address for match in of_kind(_matches(firewall), FromMac)}
     lists = [set(filter(is_mac, selector.macs)) for selector in selectors if selector.macs]
@@ -106,19 +109,14 @@ def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sen
     divisions = [selector.sources.ranges(family) for selector in selectors if selector.sources]
     divisions += [ranges_of([rule.source]) for rule in firewall.policy_rules if rule.source]
     for link, clients in firewall.clients.items():
-        for sources, mac in product(_partition(clients, divisions), [OTHER_MAC, *sorted(named), *by_lists.values()]):
+        for sources in _partition(clients, divisions):
             flow = Flow(
-                "in",
-                family,
-                "tcp",
-                sources[0][0],
-                firewall.remote,
-                port=SAMPLE_PORT,
-                interface=link,
-                forwarded=True,
-                mac=mac,
+                "in", family, "tcp", sources[0][0], firewall.remote, port=SAMPLE_PORT, interface=link, forwarded=True
             )
-            yield Sender(flow, _keys({"interfaces": (link,), "macs": (mac,) if mac in named else ()}), sources)
+            on_link = _keys({"interfaces": (link,)})
+            yield [Sender(replace(flow, mac=mac), on_link, sources) for mac in (OTHER_MAC, *by_lists.values())]
+            for mac in sorted(named):
+                yield [Sender(replace(flow, mac=mac), on_link | _keys({"macs": (mac,)}), sources)]
 
 
 def _matches(firewall: Firewall) -> list[object]:

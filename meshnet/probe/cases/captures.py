@@ -7,7 +7,7 @@ flow is chosen only if its prediction would be different without the rule. This 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, islice, product
+from itertools import chain, dropwhile, islice, product
 from typing import Any
 
 from meshnet.core.compiler.intent.sender_overlap import common_senders, spelled_out
@@ -256,7 +256,8 @@ class _Generator:
     def _rivals(self, spec: CaptureList, exemption: Capture, transport: FlowTransport) -> Iterator[Capture]:
         """Yield the captures that an exemption may override. A proxy is exempt from those of every spec."""
         is_for_proxy = any(exemption is capture for capture in spec.proxy)
-        candidates = self._captures if is_for_proxy else spec.captures
+        later = dropwhile(lambda capture: capture is not exemption, spec.captures)
+        candidates = self._captures if is_for_proxy else later
         for capture in candidates:
             selector = capture.selector
             has_transport = transport in (selector.transports or ALL_TRANSPORTS)

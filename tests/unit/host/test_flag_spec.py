@@ -22,7 +22,10 @@ TARGETS = [Target(host, port, host[0].isalpha()) for host, port in itertools.pro
 
 
 def ways(flags):
-    for group in Policy([build_spec(flags)], None, Facts()).proxies["t"].groups():
+    groups = Policy([build_spec(flags)], None, Facts()).proxies["t"].groups()
+    if not groups:  # the first rule exempts everything, so nothing reaches the proxy
+        yield from [""] * len(TARGETS)
+    for group in groups:
         for host, port, is_name in TARGETS:
             decision = decide(group, *((host, None) if is_name else (None, Address(*parse_address(host)))), port, "tcp")
             yield "refused" if decision.verdict is Verdict.REJECT else decision.via

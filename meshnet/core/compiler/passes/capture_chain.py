@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from meshnet.core.compiler.common import TO_THIS_HOST
 from meshnet.core.compiler.draft import Draft
-from meshnet.core.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives, repeats_lists
+from meshnet.core.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives, repeats_lists, weight
 from meshnet.core.compiler.passes.selectors import generation as generation
 from meshnet.core.compiler.passes.sender_chains import Chain, Subchains, TreeWriter, go_to
 from meshnet.core.model import labels
@@ -28,8 +28,9 @@ from meshnet.core.rules.extensions.verdicts import Return
 from meshnet.core.rules.match import Target
 from meshnet.core.rules.program import SpecRule
 
-MANY_CAPTURES = 24
-"""From this many on, further chains are worth the rules that they let a packet skip."""
+LONG_CHAIN = 24
+"""From this many rules on, further chains are worth the rules that they let a packet skip."""
+MIN_SKIPPED_SHARE = 0.2
 
 
 class CaptureChain:
@@ -106,7 +107,7 @@ class CaptureChain:
             self._split_off_near(chain, captures, name, step, then)
             scope = "remote"
         origin = captures[0].origin
-        if scope == "remote" and len(captures) >= MANY_CAPTURES:
+        if scope == "remote" and is_long(captures) and _has_much_udp(captures):
             self._split_off_tcp(chain, captures, name, step, then)
             captures = list(_without_tcp(captures))
         self._add(chain, captures, name, scope)
@@ -158,6 +159,19 @@ class CaptureChain:
                 draft.add(chain, rule_id, matches, target, capture.origin, family, name)
             if repeats_lists(capture.selector):
                 draft.prefer_sets(chain, start)
+
+
+def is_long(captures: Iterable[Capture]) -> bool:
+    return _weight(captures) >= LONG_CHAIN
+
+
+def _has_much_udp(captures: Sequence[Capture]) -> bool:
+    for_udp = (capture for capture in captures if "udp" in (capture.selector.transports or ()))
+    return _weight(for_udp) >= MIN_SKIPPED_SHARE * _weight(captures)
+
+
+def _weight(captures: Iterable[Capture]) -> int:
+    return sum(weight(capture.selector) for capture in captures if not capture.selector.among)
 
 
 def _only_tcp(captures: Iterable[Capture]) -> Iterator[Capture]:

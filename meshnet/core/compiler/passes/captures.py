@@ -16,11 +16,11 @@ from functools import cached_property, partial
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
 from meshnet.core.compiler.passes import bound_interfaces, forwarded_exits, seal, spoof_guards, tproxy, tunnels
 from meshnet.core.compiler.passes.capture_chain import (
-    MANY_CAPTURES,
     CaptureChain,
     capture_label,
     chain_name,
     generation,
+    is_long,
 )
 from meshnet.core.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.core.compiler.passes.outbound import TRACKED_UDP
@@ -98,7 +98,7 @@ class _Chains:
         if self._direction == "out":
             # Skip every proxy's own traffic in nat, so that no spec redirects it.
             chain.exempt_proxies(self._draft.intent.captures if self._table == "nat" else (self._spec,))
-        elif self._table == "nat" and len(self._captures) >= MANY_CAPTURES and self._has_the_only_proxy():
+        elif self._table == "nat" and is_long(self._captures) and self._has_the_only_proxy():
             self._add_shortcut(name, acting)
         chain.decide(unrouted, self._spec.name, f"{self._direction}.capture")
 

@@ -14,7 +14,9 @@ from meshnet.core.model.captures import Addresses, Destinations, Selector
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.names import admitted_set_name, is_mac
+from meshnet.core.model.plan import MIN_SET_ENTRIES
 from meshnet.core.model.rule_id import cgroup_part
+from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.addrtype import AddressType
 from meshnet.core.rules.extensions.admitted import Admitted
@@ -50,12 +52,22 @@ def alternatives(selector: Selector, facts: Facts, scope: Scope = "everywhere") 
 
 def repeats_lists(selector: Selector) -> bool:
     """Return whether iptables would need many rules for each entry of one of the selector's lists."""
+    lengths = _list_lengths(selector)
+    return prod(lengths) >= MIN_COPIES * max(lengths)
+
+
+def weight(selector: Selector) -> int:
+    """Return about how many rules iptables needs for one family and transport. A long list is one set."""
+    lengths = _list_lengths(replace(selector, macs=None, ports=None))
+    return max(1, len(selector.macs or ())) * prod(length for length in lengths if length < MIN_SET_ENTRIES)
+
+
+def _list_lengths(selector: Selector) -> list[int]:
     sources = selector.sources or Addresses()
     destinations = selector.destinations.listed if selector.destinations else Addresses()
     lists = (selector.macs, selector.interfaces, selector.users, selector.groups, selector.cgroups, selector.ports)
     lengths = [len(values) for values in lists if values]
-    lengths += [max(1, len(addresses.ipv4), len(addresses.ipv6)) for addresses in (sources, destinations)]
-    return prod(lengths) >= MIN_COPIES * max(lengths)
+    return lengths + [max(1, len(addresses.ipv4), len(addresses.ipv6)) for addresses in (sources, destinations)]
 
 
 def generation(draft: Draft, matches: Iterable[Match]) -> str:
