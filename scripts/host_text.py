@@ -53,7 +53,8 @@ directly. `from` must also select those clients, so list the LAN's interface bes
 `replyInterfaces` also serves published container ports, and overrides MASQUERADE for them. It lowers the TCP segment
 size to fit the interface. The kernel deletes the routes with their interface, and `meshnet watch`
 puts them back. All specs together can list 8 interfaces. They use the packet marks 0x540-0x547 and the routing tables
-10900-10907. Only connections from before `apply` use bits 0xf000 of the connection mark.
+10900-10907. meshnet remembers a connection's interface in a conntrack label. A connection that was already open before
+`apply` may have no room for labels, so for that one it uses bits 0xf000 of the connection mark instead.
 The [guide](../guides/vps.md) has an example.
 """,
     "upstreams": """\
@@ -134,6 +135,24 @@ Specs with different names are active together, beside at most one `Interception
 - A `reject` in any spec wins, also over what [meshnet's proxy](relay.md) relays for another spec.
 - If two specs would both proxy or forward a packet, `apply` shows such a packet and both rules, and changes nothing.
   `host` overlaps with a CIDR only at loopback, or at an address that the host has at that time.
+
+[How rules combine](relay.md#how-rules-combine) has examples.
+
+## Large policies
+
+The kernel's rules grow in proportion to a spec's rules and devices. A rule decides what happens to a connection, and
+shared chains then choose the port of meshnet's proxy. With an iptables backend, install `ipset`, or a rule's lists
+multiply: 20 devices and 20 CIDRs then need 400 rules.
+
+The port tells the proxy which rules its client has. Each combination of rules needs a port and a few kernel rules,
+unless its clients never reach the proxy. For example, 50 rules that block domains for MAC addresses and 5 rules for
+VLANs need about 300 ports, because any device can appear on any VLAN. Rules for users, groups and cgroups combine in
+the same way. To need fewer, list VLANs with equal rules in one `from`, or name a device's interface beside its MAC
+address.
+
+With more than 128 combinations, clients that differ only in `from.cidrs` share a port, and the proxy reads their
+address. No other program may then change that address with SNAT in the INPUT hook. The change that crosses this limit
+moves the ports, which ends relayed UDP flows.
 
 ## Limits of the kill switch
 

@@ -38,6 +38,8 @@ TARGETS: dict[str, type | UnionType] = {
 
 FOR_OPEN_CONNECTIONS = (("seal", "judge-reply"), ("gateway", "picked-up"), ("gateway", "marked"))
 """The pass and step of meshnet's rules that no first packet matches. The paths through them only repeat others."""
+SHORTCUT = ("capture", "sealed")
+"""The jump to the copies of a long spec's redirects."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +210,7 @@ def _paths(table: Table, family: Family, purpose: str, hooks: Sequence[str]) -> 
             continue
         visited_rules[name] += max(len(chains[name].rules), 40)
         for number, rule in enumerate(chains[name].rules, 1):
-            if rule.id.is_step(*FOR_OPEN_CONNECTIONS):
+            if rule.id.is_step(*FOR_OPEN_CONNECTIONS, SHORTCUT):
                 continue
             jumps = [target for target in jump_targets(rule) if target in chains]
             serves = _serves(rule, family, purpose)

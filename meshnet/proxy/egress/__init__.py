@@ -6,7 +6,8 @@
 One relayed connection takes these steps. A bare file name is in the folder of the path before it.
 
 1. Compile the policy. ``core/compiler/intent/policy.py`` takes all specs. ``sender_groups.py`` splits the senders into
-   groups that the same rules select, and gives each a port. ``own_proxy.py`` makes the captures that lead there.
+   groups that the same rules select, and chooses their ports. ``own_proxy.py`` and ``name_captures.py`` make the
+   captures that lead there.
 2. Start the proxy. ``service/supervisor/egress_plans.py`` packs the groups (``core/model/name_policy.py``) for the
    workers.
 3. Answer the lookup. ``proxy/dns/answerer.py`` takes the query, ``question.py`` chooses the reply, and ``resolver.py``

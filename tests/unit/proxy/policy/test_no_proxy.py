@@ -3,7 +3,7 @@
 import pytest
 
 from meshnet.core.model.errors import UsageError
-from meshnet.proxy.policy.no_proxy import parse_direct
+from meshnet.proxy.policy.no_proxy import parse_direct, skipped_entries
 
 
 def test_a_network_may_be_short_or_have_host_bits():
@@ -15,3 +15,11 @@ def test_a_network_may_be_short_or_have_host_bits():
 def test_an_invalid_network_is_named_as_it_was_written(entry):
     with pytest.raises(UsageError, match=entry):
         parse_direct(entry)
+
+
+@pytest.mark.parametrize("entry", ["/var/run/docker.sock", "unix:///run/a.sock", "<local>", "http://b.test", "web-*"])
+@pytest.mark.parametrize("separator", [",", ", ", ";", "|"])
+def test_entries_for_other_programs_are_skipped(entry, separator):
+    text = separator.join(["localhost", entry, "a.test"])
+    assert [rule.host for rule in parse_direct(text)] == ["a.test", "*.a.test"]
+    assert skipped_entries(text) == [entry]
