@@ -69,6 +69,7 @@ def port_range(spec: HostSpec) -> range:
 
 
 def _next_free(ports: range, start: int, taken: Collection[int], avoid: Collection[int]) -> int:
-    in_order = [*range(start, ports.stop), *range(ports.start, start)]
+    in_order: list[int] = [*range(start, ports.stop), *range(ports.start, start)]
     free = [port for port in in_order if port not in taken]
-    return next((port for port in free if port not in avoid), free[0])
+    preferred = [port for port in free if port not in avoid]
+    return (preferred or free)[0]
