@@ -11,9 +11,11 @@ from typing import NamedTuple
 
 from meshnet.core.compiler.common import preserves_source
 from meshnet.core.compiler.intent.own_proxy import NAMES_ORIGIN, TCP_AND_UDP
+from meshnet.core.compiler.intent.sender_overlap import common_senders
 from meshnet.core.model.captures import Capture, Selector
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.observed.application import Application
+from meshnet.core.model.sender_tree import sender_fields
 from meshnet.core.model.value import replace
 from meshnet.diagnosis.conversations.looped import LoopedDrop, LoopedTraffic
 from meshnet.diagnosis.conversations.system import APPLICATION_ID, LOCALHOST, live_systems
@@ -60,11 +62,23 @@ def find_blocked(
 def _client_drops(traffic: LoopedTraffic, combined: CombinedSpecs) -> Iterator[LoopedDrop | None]:
     """Try the captures in turns, so that each gets its share of the flows."""
     attempts = [
-        _capture_drops(traffic, combined, capture)
+        _capture_drops(traffic, combined, part)
         for spec, capture in combined.captures(only_new=True)
         if capture.is_proxied and capture.selector.direction == "out" and traffic.system.family in spec.families
+        for part in _by_group(combined, spec.name, capture)
     ]
     return islice((drop for turn in zip_longest(*attempts[:MAX_FLOWS]) for drop in turn), MAX_FLOWS)
+
+
+def _by_group(combined: CombinedSpecs, spec: str, capture: Capture) -> Iterator[Capture]:
+    """Narrow a redirect to meshnet's proxy to each group of its senders. Other rules may reject all but one."""
+    if not capture.is_own_proxy:
+        yield capture
+        return
+    for group in combined.policy.proxies[spec].groups():
+        for senders in group.selectors:
+            if common := common_senders(senders, capture.selector):
+                yield replace(capture, selector=replace(capture.selector, **sender_fields(common)))
 
 
 def _capture_drops(traffic: LoopedTraffic, combined: CombinedSpecs, capture: Capture) -> Iterator[LoopedDrop | None]:
