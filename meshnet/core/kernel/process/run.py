@@ -315,13 +315,13 @@ def install_hint(program: str) -> str:
 
 def pip_install_hint(package: str) -> str:
     """Return the command that installs a Python package for the running interpreter."""
-    from importlib.util import find_spec
+    from importlib.machinery import PathFinder
 
     if packed.command():
         return packed.install_hint(package)
     if sys.prefix == packed.IMAGE_PREFIX and package == "scapy":
         return "the default image has no scapy, which is GPL-2.0-only: build it with --build-arg WITH_SCAPY=1"
-    if find_spec("pip") is None:
+    if PathFinder.find_spec("pip") is None:  # the other finders include one of setuptools, which has side effects
         with_uv = f"uv pip install --python {sys.executable} {package}"
         return f"{with_uv}, or `pipx inject meshnet-intercept {package}` if pipx installed meshnet"
     return f"{sys.executable} -m pip install {package}"
