@@ -41,4 +41,4 @@ def test_the_init_container_starts_without_the_module_for_timeouts(scratch):
         result = init_container(Pod(scratch).name, "-b", "*", "--profile", "meshnet")
     assert result.code == 0
     assert "load the module nfnetlink_cttimeout" in result.err
-    assert "warning" not in init_container(Pod(scratch).name, "-b", "*", "--profile", "meshnet").err
+    assert "cttimeout" not in init_container(Pod(scratch).name, "-b", "*", "--profile", "meshnet").err
