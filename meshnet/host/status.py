@@ -149,6 +149,7 @@ class _Counts:
             rule
             for rule in program.rules()
             if not rule.spec and isinstance(rule.target, Tproxy | Translate | SetConnectionMark)
+            if not rule.id.follows_capture
         ]
 
     def of(self, spec: CaptureList, captures: list[Capture], *, is_host: bool) -> int | None:

@@ -275,7 +275,8 @@ class Pod:
             resolved_spec, *_ = session.resolve(self.spec)
             rules = compile_spec(resolved_spec, session.facts).rules()
             packets = sum_by_rule_id(session.counters())
-        redirect_ids = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
+        redirects = (rule for rule in rules if isinstance(rule.target, Translate | Tproxy))
+        redirect_ids = {rule.id for rule in redirects if not rule.id.follows_capture}
         inbound = sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.direction == "in")
         outbound = sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.direction == "out")
         return servers.Counts(inbound, outbound)

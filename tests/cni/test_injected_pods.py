@@ -53,7 +53,7 @@ def test_multus_passes_no_previous_result(config, pod):
 @pytest.mark.slow
 def test_add_check_and_repair_use_the_pod_s_own_spec(api, pods, config):
     manifest = injected_pod()
-    manifest["metadata"]["annotations"] = {SPEC_ANNOTATION: '{"outbound": {"port": 15999}}'}
+    manifest["metadata"]["annotations"] = {SPEC_ANNOTATION: '{"inbound": {"port": 15999}}'}
     manifest["spec"]["containers"].pop()
     api.put(manifest)
     pod = pods.run("web")

@@ -1,4 +1,4 @@
-"""Pods that 0.2.0 set up lack the rules against the port clash. Repair must leave them alone."""
+"""Pods that earlier releases set up have other rules. Repair must leave them alone, and they have lost nothing."""
 
 import pytest
 
@@ -6,6 +6,8 @@ import meshnet
 from meshnet.cni.plugin.traffic import treats_traffic_differently
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.reconciler.session import Session
+from meshnet.host.losses import find_losses
+from meshnet.host.store_format import Stored
 from tests.compat.recordings import STORED
 from tests.compat.stored import SPECS, restore
 from tests.running import run_command
@@ -33,3 +35,16 @@ def test_harmless_change_to_the_rules_of_0_2_0(root_bench):
     with Session(namespace_ref(netns), "iptables-nft") as session:
         assert not session.lacks_only_clash_rules(spec)
         assert not treats_traffic_differently(session, spec)
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize("key", STORED["0.7.0"]["rules"])
+def test_rules_of_0_7_0_are_recognised_without_a_simulation(root_bench, monkeypatch, key):
+    backend, name = key.split()
+    netns = root_bench.new_namespace()
+    restore(root_bench, netns, STORED["0.7.0"]["rules"][key])
+    spec = meshnet.load(root_bench.folder / f"{name}.yaml")
+    monkeypatch.delattr("meshnet.cni.plugin.traffic.compare_interception")
+    with Session(namespace_ref(netns), backend) as session:
+        assert not treats_traffic_differently(session, spec)
+        assert not find_losses(session, [spec], Stored())

@@ -130,6 +130,11 @@ class RuleId(str):
         return self.direction == "in" and self.has_pass("tproxy", "redirect")
 
     @property
+    def follows_capture(self) -> bool:
+        """Whether the rule only tags or carries the connections that a pod's TPROXY takes, and so adds to no count."""
+        return self.has_pass("early") or self.is_step(("tproxy", "tag"))
+
+    @property
     def is_unmarked_capture(self) -> bool:
         """Whether the rule is a pod's inbound TPROXY without a mark. See ``Intent.avoids_marks``."""
         return self.step == "capture-unmarked"

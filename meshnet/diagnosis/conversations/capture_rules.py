@@ -36,7 +36,14 @@ TARGETS: dict[str, type | UnionType] = {
 }
 """The purposes that a rule's target alone decides."""
 
-FOR_OPEN_CONNECTIONS = (("seal", "judge-reply"), ("gateway", "picked-up"), ("gateway", "marked"))
+FOR_OPEN_CONNECTIONS = (
+    ("seal", "judge-reply"),
+    ("gateway", "picked-up"),
+    ("gateway", "marked"),
+    ("early", "capture"),
+    ("early", "capture-unmarked"),
+    ("clash", "forgotten"),
+)
 """The pass and step of meshnet's rules that no first packet matches. The paths through them only repeat others."""
 SHORTCUT = ("capture", "sealed")
 """The jump to the copies of a long spec's redirects."""

@@ -145,7 +145,7 @@ def _tcp_tproxy_marks(plan: Plan) -> set[tuple[int, int] | None]:
     """Return each (connection mark, mask) that TPROXY serves for TCP. None stands for a rule that tests no mark."""
     marks: set[tuple[int, int] | None] = set()
     for rule in _tproxy_rules(plan, IPPROTO_TCP):
-        if rule.id.has_pass("early"):  # a shortcut, which no connection depends on
+        if rule.id.follows_capture:  # a shortcut, which no connection depends on
             continue
         if tested := _tested_marks(rule):
             marks.update(tested)
