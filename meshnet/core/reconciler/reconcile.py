@@ -61,6 +61,10 @@ TPROXY_FIRST: tuple[TableName, ...] = ("mangle", "raw", "nat")
 REDIRECT_FIRST: tuple[TableName, ...] = ("nat", "mangle", "raw")
 """In both orders, mangle comes before raw, because its rules protect open connections while their zones change."""
 
+ZONES_FIRST: tuple[TableName, ...] = ("raw", "mangle", "nat")
+"""Without earlier rules, a running proxy's connections need their zone and return path before it gets any client."""
+UPSTREAM_CHAIN = "MESHNET_UPSTREAM"
+
 Tables = dict[TableName, TableText]
 """The tables of one backend and family."""
 
@@ -248,7 +252,7 @@ def _reconcile_iptables(
         current = _tables_of(observed.managed, backend, family)
         transitional = _transitional_tables(planned, current, plan)
         transactions: list[str] = []
-        for name in _write_order(planned, current):
+        for name in _write_order(planned, current, is_switch=show_variant):
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
             new = planned.get(name, empty)
             old = current.get(name, empty)
@@ -271,9 +275,15 @@ def _tables_of(plan: Plan, backend: str, family: Family) -> Tables:
     return {table.table: table for table in plan.tables if table.backend == backend and table.family == family}
 
 
-def _write_order(planned: Tables, current: Tables) -> list[TableName]:
+def _write_order(planned: Tables, current: Tables, *, is_switch: bool) -> list[TableName]:
     """Return the order in which to write the tables, so that no packet escapes during the change."""
-    order = list(REDIRECT_FIRST if _writes_nat_first(planned, current) else TPROXY_FIRST)
+    has_zones = "raw" in planned and any(chain.name == UPSTREAM_CHAIN for chain in planned["raw"].chains)
+    if has_zones and "mangle" not in current and not is_switch:
+        order = list(ZONES_FIRST)
+    elif _writes_nat_first(planned, current):
+        order = list(REDIRECT_FIRST)
+    else:
+        order = list(TPROXY_FIRST)
     # The filter rules reject forbidden connections, so they must be the first to be added and the last to be removed.
     if "filter" in planned and not _changes_rejection(planned, current):
         order.insert(0, "filter")
