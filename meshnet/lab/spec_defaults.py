@@ -42,6 +42,11 @@ def proxy_ports(spec: Spec) -> set[int]:
     return ports
 
 
+def replaces_default_port(spec: Spec) -> bool:
+    """Return whether a test without a port means an intercepted one. If 80 is only excluded, it may be testing that."""
+    return spec.inbound.ports != ALL or DEFAULT_PORT in proxy_ports(spec)
+
+
 def intercepted_port(spec: Spec) -> int:
     """Return a port of the application that the spec intercepts, preferably 80. If there is none, return 80 too."""
     inbound = spec.inbound

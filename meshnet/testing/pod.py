@@ -196,6 +196,8 @@ class Pod:
         if isinstance(port, Default):
             self._follows_spec = True
             self._application_uid = uid
+            if self.spec is not None and port in spec_defaults.proxy_ports(self.spec):
+                port = spec_defaults.intercepted_port(self.spec)
         uid = self._fit_uid(uid)
         self._stack.enter_context(start_application(self.namespace, port=port, uid=uid, gid=uid))
         self._ports.append(port)
@@ -210,7 +212,7 @@ class Pod:
         """Return a client's flow with an intercepted port, if neither the flow nor the application chose port 80."""
         _check_flow(flow)
         family, step = flow
-        if self.spec is None or self.spec.inbound.ports == "*":
+        if self.spec is None or not spec_defaults.replaces_default_port(self.spec):
             return flow
         has_chosen_port_80 = 80 in self._ports and not self._follows_spec
         if step.is_from_outside and isinstance(step.port, Default) and not has_chosen_port_80:

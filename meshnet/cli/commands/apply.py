@@ -83,8 +83,8 @@ def apply(
     """
     is_elsewhere = options["netns"] is not None or options["pid"] is not None
     is_final_here = not (dry_run or confirm_within or is_elsewhere)
+    may_ask = is_final_here and output_format == "text" and confirm.has_terminal() and sys.stderr.isatty()
     with as_reload(Path(spec)) if is_final_here else contextlib.nullcontext():
-        may_ask = is_final_here and confirm.has_terminal() and sys.stderr.isatty()
         accepted = _load_unless_declined(spec, options["backend"]) if may_ask else spec
         changes = meshnet.apply(accepted, **options, dry_run=dry_run, confirm_within=confirm_within)
     if dry_run:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from meshnet.core.model.spec import Spec
 from meshnet.lab.scenario import ENVOY_ERROR, Step, Variant
-from meshnet.lab.spec_defaults import Default, application_uid, intercepted_port, proxy_ports
+from meshnet.lab.spec_defaults import Default, application_uid, intercepted_port, proxy_ports, replaces_default_port
 from meshnet.lab.testbed.topology import Layout
 
 CLOSED_PORT_OUTCOMES = ("refused", "reset", ENVOY_ERROR)
@@ -38,7 +38,7 @@ def _with_spec_defaults(variant: Variant) -> Variant:
     if isinstance(application.uid, Default):
         application = replace(application, uid=application_uid(spec))
     has_chosen_port_80 = 80 in application.ports and not application.has_default_ports
-    if spec.inbound.ports != "*" and not (has_chosen_port_80 or variant.sidecar.front_port):
+    if replaces_default_port(spec) and not (has_chosen_port_80 or variant.sidecar.front_port):
         port = intercepted_port(spec)
         steps = tuple(replace(step, port=port) if _needs_intercepted_port(variant, step) else step for step in steps)
     return replace(variant, application=application, steps=steps)

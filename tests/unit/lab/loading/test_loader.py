@@ -81,3 +81,20 @@ def test_a_hosts_spec_has_the_same_defaults_as_in_its_own_file() -> None:
 def test_duplicate_step_names_are_rejected() -> None:
     with pytest.raises(InvalidValue):
         Variant(steps=(Step("a"), Step("a", "reuse")))
+
+
+@pytest.mark.parametrize(
+    ("inbound", "through", "port"),
+    [
+        ("{ports: [3000, 8080], excludePorts: [3000]}", "inbound", 8080),
+        ("{ports: [3000, 80]}", "inbound", 80),
+        ("{ports: [3000]}", "direct", 80),
+        ("{excludePorts: [80]}", "inbound", 80),
+        ("{port: 80}", "inbound", 8080),
+    ],
+)
+def test_a_step_without_a_port_follows_the_spec(inbound, through, port):
+    text = f"spec: {{inbound: {inbound}}}\nsteps: [{{name: a, expect: client, through: {through}}}]"
+    (variant,) = parse_scenario(text, "x").variants
+    assert variant.steps[0].port == port
+    assert port in variant.application.ports
