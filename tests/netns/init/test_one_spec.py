@@ -104,6 +104,23 @@ def test_every_program_loads_the_same_rules(file, backend):
             assert kernel_state(pod, backend) == expected, load.__name__
 
 
+@pytest.mark.parametrize("tool", INIT_FLAGS)
+def test_the_rules_read_back_with_any_mask(tool):
+    """nft lists a match differently if its mask is a prefix, a whole byte or a single bit."""
+    with Pod(tool) as pod:
+        for mask in (0xFFFF0000, 0xC0000000, 0x80000000, 0xFF00, 0xFF, 0x80000001, 0xFFFFFFFF, 1):
+            lowest_bit = mask & -mask
+            spec = {"apiVersion": "meshnet/v1", "kind": "Interception", "marks": {"inbound": mask, "mask": mask}}
+            if lowest_bit == mask:
+                spec["inbound"] = {"mode": "redirect"}
+            else:
+                spec["marks"]["outbound"] = lowest_bit
+            pod.apply(spec)
+            for source in (spec, None):  # without a spec, diff recovers one from the rules
+                changes = meshnet.diff(source, netns=path_of(pod))
+                assert not changes, f"{mask:#x}: {changes}"
+
+
 @pytest.mark.needs("envoy")
 @pytest.mark.parametrize("number", DRAWS)
 def test_the_spec_and_its_compiled_rules_run_in_the_lab(drawn, file, backend):

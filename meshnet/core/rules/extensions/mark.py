@@ -124,7 +124,18 @@ def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]
         if tokens.peek() not in ("==", "!="):
             raise UnknownSyntax
     negated = tokens.parse_negation()
-    return tuple(map(parse_number, tokens.parse_values())), mask, negated
+    values = tokens.parse_values()
+    if len(values) == 1 and "/" in values[0]:  # nft lists a mask of leading bits as a prefix, as in 0x30000000/4
+        number, _, prefix = values[0].partition("/")
+        prefix_mask = _leading_bits(parse_number(prefix))
+        return (parse_number(number) & prefix_mask,), mask & prefix_mask, negated
+    return tuple(map(parse_number, values)), mask, negated
+
+
+def _leading_bits(count: int) -> int:
+    if count > 32:
+        raise UnknownSyntax
+    return FULL_MASK & ~(FULL_MASK >> count)
 
 
 def parse_iptables_mark_update(options: dict[str, str]) -> tuple[int, int]:
