@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 SEED = os.environ.get("MESHNET_TEST_SEED", "1")
-DRAWS = [pytest.param(number, marks=[pytest.mark.long] * (number >= 3)) for number in range(30)]
+DRAWS = [pytest.param(number, marks=[pytest.mark.long] * (number >= 2)) for number in range(30)]
 INIT_FLAGS = {
     "iptables-nft": "--force-iptables-binary=nft",
     "iptables-legacy": "--force-iptables-binary=legacy",
@@ -104,7 +104,9 @@ def test_every_program_loads_the_same_rules(file, backend):
             assert kernel_state(pod, backend) == expected, load.__name__
 
 
-@pytest.mark.parametrize("tool", INIT_FLAGS)
+@pytest.mark.parametrize(
+    "tool", [pytest.param(tool, marks=[pytest.mark.long] * (tool != "nftables")) for tool in INIT_FLAGS]
+)
 def test_the_rules_read_back_with_any_mask(tool):
     """nft lists a match differently if its mask is a prefix, a whole byte or a single bit."""
     with Pod(tool) as pod:
@@ -141,7 +143,7 @@ def test_the_spec_and_its_compiled_rules_run_in_the_lab(drawn, file, backend):
         assert run.expected["web"].startswith(record["predicted"]["web"]), run.name
 
 
-@pytest.mark.parametrize("number", DRAWS[:1] + DRAWS[3:])
+@pytest.mark.parametrize("number", DRAWS)
 def test_the_fixtures_follow_the_spec(drawn, file, backend):
     web, metrics, database, api = drawn.steps
     with Pod(backend) as pod:
