@@ -141,8 +141,8 @@ def _table_request(family: Family, table: str) -> bytes:
 
 def _read_chains(family: Family, table: str) -> dict[str, list[RawRule]]:
     with Netlink(NETFILTER, f"table {table}") as netlink:
-        chain_messages = netlink.dump(nft_table.GET_CHAIN, nfgenmsg(PROTOCOL_FAMILY[family]))
-        rule_messages = netlink.dump(GET_RULE, _table_request(family, table))
+        chain_messages = netlink.dump(nft_table.GET_CHAIN, nfgenmsg(PROTOCOL_FAMILY[family]), repeat_until_stable=False)
+        rule_messages = netlink.dump(GET_RULE, _table_request(family, table), repeat_until_stable=False)
     chains: dict[str, list[RawRule]] = {}
     for body in chain_messages:
         attrs = parse_attributes(body, NFGENMSG_SIZE)

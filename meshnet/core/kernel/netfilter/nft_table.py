@@ -70,7 +70,8 @@ def delete_empty_table(family: Family, table: str) -> bool:
     nfproto = PROTOCOL_FAMILY[family]
     with Netlink(NETFILTER, f"table {table}") as netlink:
         # Query the kernel, because iptables-nft-save also prints built-in chains that were never created.
-        all_chains = [parse_attributes(body, NFGENMSG_SIZE) for body in netlink.dump(GET_CHAIN, nfgenmsg(nfproto))]
+        bodies = netlink.dump(GET_CHAIN, nfgenmsg(nfproto), repeat_until_stable=False)  # traffic changes the counters
+        all_chains = [parse_attributes(body, NFGENMSG_SIZE) for body in bodies]
         chains = [chain for chain in all_chains if decode_string(chain[CHAIN_TABLE]) == table]
         if not all(_is_default_chain(table, chain) for chain in chains):
             return False

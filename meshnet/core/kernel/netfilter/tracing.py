@@ -356,7 +356,8 @@ def read_rule_positions(family: Family) -> RuleNumbers:
     header = nfgenmsg(PROTOCOL_FAMILY[family])
     with Netlink(NETFILTER, "nft rules") as netlink:
         try:
-            replies = netlink.dump(GET_RULE, header)
+            # Under traffic, no two dumps have the same counters. nf_tables itself reports a change of the rules.
+            replies = netlink.dump(GET_RULE, header, repeat_until_stable=False)
         except OSError:
             return {}  # a kernel without nf_tables, or a namespace without any table
     for body in replies:
