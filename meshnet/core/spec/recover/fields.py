@@ -33,6 +33,7 @@ from meshnet.core.model.spec import (
     UserExclusion,
 )
 from meshnet.core.model.value import replace
+from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.connmark import HasConnectionMark, SetConnectionMark
 from meshnet.core.rules.extensions.mark import HasMark, SetMark
 from meshnet.core.rules.extensions.protocol import Protocol
@@ -95,21 +96,25 @@ def _enrol(rules: Selection) -> Enrol:
 
 def _identify(rule_sets: Iterable[RuleSet]) -> tuple[PodRule, ...]:
     """Return meshnet's rules, or else Istio's."""
-    own = []
-    istios = []
-    for rule_set in rule_sets:
-        for table in rule_set.tables:
-            for chain in table.chains:
-                for rule in chain.rules:
-                    if rule.id:
-                        own.append(PodRule(rule_set.family, table.name, chain.name, rule.id, rule, bool(chain.policy)))
-                    elif rule_id := istio_ids.identify(table.name, chain.name, rule):
-                        istios.append(
-                            PodRule(rule_set.family, table.name, chain.name, rule_id, rule, bool(chain.policy))
-                        )
-    if not own and any(entry.id in ISTIO_RULES for entry in istios):
-        return tuple(istios)
+    entries = [entry for rule_set in rule_sets for entry in _with_ids(rule_set)]
+    own = [entry for entry in entries if entry.rule.id]
+    if not own and any(entry.id in ISTIO_RULES for entry in entries):
+        # Istio's inet tables serve both families, but name the addresses only of those that the pod has.
+        families = {entry.family for entry in entries if _names_address(entry)} or {4}
+        return tuple(entry for entry in entries if entry.family in families or not entry.table.startswith("inet "))
     return tuple(own)
+
+
+def _with_ids(rule_set: RuleSet) -> Iterator[PodRule]:
+    for table in rule_set.tables:
+        for chain in table.chains:
+            for index, rule in enumerate(chain.rules):
+                if rule_id := rule.id or istio_ids.identify(table.name, chain.name, rule, is_first=index == 0):
+                    yield PodRule(rule_set.family, table.name, chain.name, rule_id, rule, bool(chain.policy))
+
+
+def _names_address(entry: PodRule) -> bool:
+    return any(isinstance(match, Address) for match in entry.rule.matches)
 
 
 def _name(rules: Selection) -> str:
@@ -121,15 +126,19 @@ def _name(rules: Selection) -> str:
 
 
 def _families(rules: Selection, routing: Iterable[PolicyRule | Route]) -> tuple[Family, ...]:
-    # An inet table serves both families, so only the rules in its base chains tell which of them were meant.
-    families = {entry.family for entry in rules.rules if entry.is_hooked or not entry.table.startswith("inet ")}
+    # meshnet's inet table serves both families, so only the rules in its base chains tell which of them were meant.
+    families = {entry.family for entry in rules.rules if entry.is_hooked or not _is_in_own_inet_table(entry)}
     families |= {entry.family for entry in routing if not is_early_demux_marker(entry)}
     return tuple(sorted(families))
 
 
+def _is_in_own_inet_table(entry: PodRule) -> bool:
+    return bool(entry.rule.id) and entry.table.startswith("inet ")
+
+
 def _nftables(rules: Selection) -> Nftables:
     first = rules.rules[0]
-    if first.rule.id and first.table.startswith("inet "):
+    if _is_in_own_inet_table(first):
         return Nftables(first.table.removeprefix("inet "))
     return Nftables()
 
@@ -196,10 +205,11 @@ def _outbound(rules: Selection, sidecar: Sidecar) -> Outbound:
     exclusions = rules.select("nat.out.exclude.*", "*.guest.exclude.*", "mangle.self.exclude.*", "nat.out.group.*")
     excluded_groups = _ids(exclusions.owners("gid"))
     excluded_cidrs = exclusions.select("*.cidr*").matched_cidrs()
+    loopback_cidrs = rules.select("nat.out.loopback", "nat.out.loopback.application").cidrs()
     if not rules.rules[0].rule.id:  # in Istio's own rules, these exemptions look like exclusions
         excluded_groups = tuple(gid for gid in excluded_groups if gid not in sidecar.gids)
-        excluded_cidrs = tuple(cidr for cidr in excluded_cidrs if not LOOPBACK[cidr.family].covers(cidr))
-    loopback_cidrs = rules.select("nat.out.loopback", "nat.out.loopback.application").cidrs()
+        loopback_cidrs = tuple(filter(LOOPBACK[4].covers, excluded_cidrs))[:1]
+        excluded_cidrs = tuple(cidr for cidr in excluded_cidrs if cidr not in (*loopback_cidrs, LOCALHOST[6]))
     is_active = bool(redirects or rules.select("nat.out.sidecar.*", "*.out.otherwise.*"))
     return Outbound(
         mode="redirect" if is_active else "none",
@@ -282,6 +292,7 @@ def _interfaces(rules: Selection, is_istio: bool) -> Interfaces:
     excluded = rules.select("*.guard.*", "*.interface.*").interfaces()
     excluded = tuple(name for name in excluded if name != "lo")
     guests = rules.select("*.in.guest.*").interfaces()
+    guests += tuple(name for name in rules.select("nat.in.skipped").interfaces() if name not in (*guests, *excluded))
     networks: dict[str, InterfaceNetwork] = {}
     for single in rules.select("*.in.network.*-done").each():
         for name in single.interfaces():

@@ -23,12 +23,14 @@ NAME_BY_CHAIN = {
 }
 
 
-def identify(table: str, chain: str, rule: Rule) -> RuleId:
+def identify(table: str, chain: str, rule: Rule, *, is_first: bool = False) -> RuleId:
     """Return the id of one of Istio's rules. It is empty if the rule tells nothing about the settings."""
     table = table.removeprefix(NATIVE_TABLE_PREFIX).removeprefix("legacy ").removeprefix("nft ")
     if table not in ("nat", "mangle"):
         return RuleId()
     match _iptables_name(chain):
+        case "ISTIO_INBOUND" if table == "nat" and is_first and isinstance(rule.target, Return):
+            name = "in.tunnel"
         case "ISTIO_INBOUND":
             name = _inbound_name(rule)
         case "ISTIO_OUTPUT":
@@ -57,6 +59,8 @@ def _hook_name(rule: Rule) -> str:
     match rule.matches, rule.target:
         case (Interface(direction="out"),), Return():
             return "out.interface.interfaces"
+        case (Interface(direction="in"),), Return():  # for a guest, or for an excluded interface
+            return "in.skipped"
         case matches, SetMark() if any(isinstance(match, Owner) for match in matches):
             return "out.own-pod.sidecar"
     return ""
@@ -80,6 +84,8 @@ def _output_name(rule: Rule) -> str:
     if not isinstance(rule.target, Return) or Interface in kinds:
         return ""
     match rule.matches:
+        case ():  # no group is intercepted
+            return "out.groups.others"
         case (Owner(field="gid", negated=True), *_):
             return "out.groups.others"
         case (Owner(field="gid"),):
