@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from meshnet.core.model.observed.network import BRIDGE_SYSCTLS, SRC_VALID_MARK_ORIGINS
 from meshnet.core.model.observed.sockets import ListeningSocket, Process
+from meshnet.core.rules.conversation import Evidence
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.mark import HasMark, SetMark
 from meshnet.core.rules.extensions.owner import Owner
@@ -15,7 +16,7 @@ from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.extensions.verdicts import Jump
 from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.trace import Hop, Trace
-from meshnet.diagnosis.conversations.answers import Answer
+from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import capturing_hop, hops_with, of_kind, proxy_target, target_ports
 from meshnet.diagnosis.conversations.loops import describe_loop, looped_through_rule
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener, is_privileged, listener_mode, own_connections
@@ -101,7 +102,7 @@ def find_cause(system: System, failure: Answer) -> Cause:
         summary = f"{process} lacks CAP_NET_ADMIN, which it needs to preserve client IP addresses"
         details = ("the rules expect the proxy to connect from the client's address",)
         return _curable("no-net-admin", summary, details, commands.restart(system, process, advice, net_admin=True))
-    return _before_proxy(system, failure) or _envoy_mark(system, failure) or _on_the_way(system, failure)
+    return _before_proxy(system, failure) or _wrong_mark(system, failure) or _on_the_way(system, failure)
 
 
 def _before_proxy(system: System, failure: Answer) -> Cause | None:
@@ -294,6 +295,27 @@ def _application_socket(system: System, failure: Answer) -> Cause:
         commands.add_listener(system, replace(listener, address=None), advice),
         "note" if is_private or last.port in ADMIN_PORTS else "warning",
     )
+
+
+def _wrong_mark(system: System, failure: Answer) -> Cause | None:
+    return _envoy_mark(system, failure) or _socket_mark(system, failure)
+
+
+def _socket_mark(system: System, failure: Answer) -> Cause | None:
+    """Find a proxy whose real connection has its client's address, but not the mark that brings the replies back."""
+    way = failure.way
+    expected = system.return_marks
+    if not (way and way.uses_client_address and way.evidence is Evidence.CONNECTION) or failure.blocker:
+        return None
+    if not expected or way.mark in expected or not failure.question.is_for_host or failure.question.upstream:
+        return None
+    advice = f"make the proxy set SO_MARK to {expected[0]} on its connections to the application"
+    edit = commands.set_proxy_mark(system, expected[0], advice)
+    if answer(edit.system, failure.question).result != "works":
+        return None
+    mark = f"mark {way.mark:#x}" if way.mark else "no mark"
+    summary = f"the proxy sets {mark} on connections to the application, but the rules match {expected[0]:#x}"
+    return _curable("lost-reply", summary, (failure.conversation.summary,), edit)
 
 
 def _envoy_mark(system: System, failure: Answer) -> Cause | None:

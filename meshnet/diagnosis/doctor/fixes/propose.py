@@ -336,7 +336,8 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
     behaviour, process = failure.way, failure.owner
     if process and system.settings.sidecar_uid is None and system.settings.sidecar_gid is None:
         for field, number in sorted(system.owner_ids, key=lambda owner: owner[0] != "uid"):
-            yield commands.restart(system, process, f"run the proxy as {field} {number}", **{field: number})
+            if getattr(process, field) != number:
+                yield commands.restart(system, process, f"run the proxy as {field} {number}", **{field: number})
         if system.matched_marks and not is_privileged(process):
             advice = "give the proxy CAP_NET_ADMIN, so that it can set the mark that the rules exempt"
             yield commands.restart(system, process, advice, net_admin=True)
