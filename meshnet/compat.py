@@ -208,7 +208,7 @@ MODULES = {
     ("observe", "host"): "address_list facts files=user_files",
     ("probe", "diagnosis.observe"): "envoy_admin host",
     ("probe", "probe.cases"): "captures clash conditions flows layout samples subject",
-    ("probe", "probe.checks"): "replies settings=interface_settings source_nat",
+    ("probe", "probe.checks"): "settings=interface_settings",
     ("probe", "probe.traffic"): "cgroup_socket client craft frames sink testbed=network",
     ("proxy.dns", "proxy.dns"): "forward=channels",
     ("proxy.egress", "core.model"): "packed_domains",

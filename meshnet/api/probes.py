@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, with_container
@@ -14,6 +14,7 @@ from meshnet.core.kernel.netns import Namespace, namespace_ref, open_namespace, 
 from meshnet.core.model import arguments
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import ToolError, UsageError
+from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption as Backend
 from meshnet.core.reconciler.session import Session
@@ -25,6 +26,7 @@ from meshnet.diagnosis.pod import PodSettings
 from meshnet.host.user_files import File, SpecInput
 from meshnet.probe import trace as tracing
 from meshnet.probe.alignment import align
+from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import combine
 from meshnet.probe.trace import LivePacket, TraceResult
 from meshnet.probe.verify import Verification
@@ -43,14 +45,17 @@ def verify(
     peer: File | None = None,
     backend: Backend = "auto",
     progress: Callable[[int, int], None] = lambda *_: None,
+    connect: int | Iterable[int] = (),
 ) -> Verification:
-    """Send test packets through a namespace, and return whether its traffic gets through as the spec says.
+    """Return whether a namespace's rules, and the programs that run there, follow the spec.
 
     Without ``spec``, it comes from the ``pod``'s manifest, or else from the applied specs, or else from the rules.
     This works whether or not the application and the proxy are running. ``peer`` is the namespace to send inbound
     packets from, by default a temporary one. ``progress`` is called with (packets done, total).
 
-        result = meshnet.verify(netns="pod")
+    ``connect`` is a port of the application, or several. Each gets one real connection through the running proxy.
+
+        result = meshnet.verify(netns="pod", connect=8080)
         assert result, result.answer
     """
     pid = with_container(netns, pid, container)
@@ -58,8 +63,9 @@ def verify(
     finder = SpecFinder(spec, pod)
     progress = as_callback("progress", progress)
     peer = _as_peer(peer)
+    ports = _as_ports(connect)
     with Session(as_namespace_ref(netns, pid), backend) as session, _open_peer(peer) as peer_namespace:
-        return verify_session(session, finder.find(session), peer_namespace, progress)
+        return verify_session(session, finder.find(session), peer_namespace, progress, ports)
 
 
 def verify_session(
@@ -67,9 +73,16 @@ def verify_session(
     known: KnownSpecs,
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
+    ports: tuple[int, ...] = (),
 ) -> Verification:
-    """Verify each spec in an open session, and return one result."""
-    result = combine({spec.name: Verifier(session, spec, peer, progress).run() for spec in known.specs})
+    """Verify each spec in an open session, and return one result. Each of ``ports`` gets a real connection."""
+    if ports and not any(isinstance(spec, Spec) for spec in known.specs):
+        raise UsageError(
+            "--connect tests a pod's sidecar, and a Host spec has none",
+            hint="remove it; `meshnet doctor --from CLIENT --to SERVER --watch 10` follows a real connection",
+        )
+    verifiers = (Verifier(session, spec, peer, progress, ports, known.origin) for spec in known.specs)
+    result = combine({verifier.spec.name: verifier.run() for verifier in verifiers})
     return replace(result, spec_origin=known.origin, notices=(*known.notices, *result.notices))
 
 
@@ -100,7 +113,7 @@ def trace(
     # Default to a random source port. With a fixed port, a second trace would reuse the first one's conntrack entry
     # and skip the nat table.
     packet = replace(packet, sport=packet.sport or secrets.choice(EPHEMERAL_PORTS))
-    with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
+    with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace, using_ids_of(namespace):
         loaded_rules, active_rules = read_namespace(namespace)
         assert loaded_rules.network is not None
         flow = packet.flow(loaded_rules.network)
@@ -193,6 +206,13 @@ def _open_for_tracing(netns: File | None, pid: int | None) -> Namespace:
     ref = as_namespace_ref(netns, pid)
     require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
     return open_namespace(ref)
+
+
+def _as_ports(connect: int | Iterable[int]) -> tuple[int, ...]:
+    ports = (connect,) if isinstance(connect, int) else arguments.as_tuple("connect", connect)
+    for port in ports:
+        arguments.check_number("connect", port, arguments.PORTS)
+    return tuple(dict.fromkeys(ports))
 
 
 def _as_peer(peer: File | None) -> str | None:

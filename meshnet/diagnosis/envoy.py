@@ -6,7 +6,7 @@ import contextlib
 import ipaddress
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Literal
 
@@ -21,6 +21,9 @@ MAX_UPSTREAMS = 100
 MAX_SETTINGS = 8
 ORIGINAL_DST = "envoy.filters.listener.original_dst"
 ORIGINAL_SRC = "envoy.filters.listener.original_src"
+PROXY_PROTOCOL = "envoy.filters.listener.proxy_protocol"
+FILTER_BY_TYPE = {"OriginalDst": ORIGINAL_DST, "OriginalSrc": ORIGINAL_SRC, "ProxyProtocol": PROXY_PROTOCOL}
+SO_MARK = ("1", "36")  # its level and name
 
 UNKNOWN_RELAY = ("0.0.0.0", 1)  # noqa: S104 (nothing binds to it)
 """The upstream that stands for a relay whose address is unknown."""
@@ -59,6 +62,9 @@ class EnvoyListener:
     mutual_tls: MutualTls | None = None
     onward_marks: tuple[int, ...] = ()  # those that its other connections can have, if the configuration says
     fake_ranges: tuple[Cidr, ...] = ()  # the addresses that its resolver gives out for names
+    # Only verify needs these, so snapshots leave them out.
+    has_socket_marks: bool = field(default=False, compare=False)  # a cluster sets SO_MARK itself
+    demands_header: bool = field(default=False, compare=False)  # it closes a connection without a PROXY header
 
     @property
     def is_for_captures(self) -> bool:
@@ -134,13 +140,20 @@ class _Cluster:
     sources: list[tuple[str, int]]
     endpoints: list[tuple[str, int]]
     passthrough: bool
+    sets_mark: bool
 
 
 def _parse_cluster(config: dict[str, Any]) -> _Cluster:
     bind = config.get("upstream_bind_config", {})
     sources = [bind.get("source_address", {}), *(extra["address"] for extra in bind.get("extra_source_addresses", ()))]
     endpoints = list(find_values(config.get("load_assignment"), "socket_address"))
-    return _Cluster(_ip_endpoints(sources), _ip_endpoints(endpoints), config.get("type") == "ORIGINAL_DST")
+    options = [(str(option.get("level")), str(option.get("name"))) for option in bind.get("socket_options", ())]
+    return _Cluster(
+        _ip_endpoints(sources),
+        _ip_endpoints(endpoints),
+        passthrough=config.get("type") == "ORIGINAL_DST",
+        sets_mark=SO_MARK in options,
+    )
 
 
 def _ip_endpoints(addresses: list[dict[str, Any]]) -> list[tuple[str, int]]:
@@ -169,7 +182,7 @@ def find_values(node: object, key: str) -> Iterator[Any]:
 def _filter_name(entry: dict[str, Any]) -> object:
     """Envoy selects a filter by its type, so the name can be anything."""
     type_name = entry.get("typed_config", {}).get("@type", "").rpartition(".")[2]
-    return {"OriginalDst": ORIGINAL_DST, "OriginalSrc": ORIGINAL_SRC}.get(type_name, entry.get("name"))
+    return FILTER_BY_TYPE.get(type_name, entry.get("name"))
 
 
 def _parse_listener(config: dict[str, Any], clusters: list[_Cluster]) -> EnvoyListener:
@@ -178,6 +191,7 @@ def _parse_listener(config: dict[str, Any], clusters: list[_Cluster]) -> EnvoyLi
     filters = {_filter_name(entry): entry.get("typed_config", {}) for entry in config.get("listener_filters", ())}
     # An HTTP filter does the same for each request.
     filters |= {_filter_name(e): e.get("typed_config", {}) for es in find_values(config, "http_filters") for e in es}
+    header_filter = filters.get(PROXY_PROTOCOL)
     return EnvoyListener(
         name=printable(str(config.get("name", ""))),
         address="",
@@ -189,4 +203,6 @@ def _parse_listener(config: dict[str, Any], clusters: list[_Cluster]) -> EnvoyLi
         source_addresses=tuple(sources)[:MAX_UPSTREAMS],
         upstreams=tuple(upstreams)[:MAX_UPSTREAMS],
         passthrough=any(cluster.passthrough for cluster in clusters),
+        has_socket_marks=any(cluster.sets_mark for cluster in clusters),
+        demands_header=header_filter is not None and not header_filter.get("allow_requests_without_proxy_protocol"),
     )

@@ -7,4 +7,5 @@ For a ``Host``, or beside a running server, it reads the kernel's trace instead,
 probe at the end. ``cases/captures.py`` picks flows whose prediction changes without the rule.
 
 Those probes end with their first packet. ``legs`` then tests both directions of the connections that a request needs.
+No program notices any of this. Only ``connect`` makes a real connection.
 """

@@ -17,7 +17,9 @@ from meshnet.probe.cases.flows import MAIN_LINK, Probe
 from meshnet.probe.cases.strays import skipped_strays
 from meshnet.probe.cases.subject import Subject
 from meshnet.probe.listen import ListenerConfig, Listeners
+from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.outcomes import Judge
+from meshnet.probe.results import Skipped, SkippedCheck
 from meshnet.probe.traffic import craft
 from meshnet.probe.traffic.network import ProbeTestbed
 from meshnet.probe.verify import ProbeResult, SkippedInterface, Verification
@@ -59,14 +61,15 @@ def verify_by_tracing(
             is_shared=subject.has_hosts,
             owns_inbound=subject.intent.sidecar.inbound.active,
             unknown_interface=testbed.layout.main.interface if testbed.veths[MAIN_LINK].temporary else "",
+            is_idle=bool(stand_ins),
         )
         probes = tuple(filter(testbed.can_route, probes))
         strays = subject.strays(probe for probe in probes if not judge.is_unforwarded(probe.flow))
         probes += tuple(filter(testbed.routes_stray, strays))
         unrouted = skipped_strays(testbed, strays)
         results = trace_probes(testbed, probes, judge, rule_numbers, progress)
-    skipped = [SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces]
-    skipped += [SkippedInterface("", UNREACHED, field) for field in unreached]
+    skipped: list[Skipped] = [SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces]
+    skipped += [SkippedCheck(field, UNREACHED) for field in unreached]
     skipped += unrouted
     skipped += [SkippedInterface(name, f"it can't have an IPv{family} route") for family, name in testbed.unrouted]
     judged = []
@@ -108,16 +111,16 @@ def _forwarding(testbed: ProbeTestbed) -> Iterator[tuple[Family, str]]:
 
 def _find_obstacle(
     probe: Probe, result: ProbeResult, testbed: ProbeTestbed, judge: Judge, has_drift: bool
-) -> SkippedInterface | None:
+) -> Skipped | None:
     """Return why a probe says nothing about the rules, or None if it has really failed."""
     flow = probe.flow
     link = testbed.layout.links[probe.link_index]
-    if flow.direction == "in" and flow.family in link.unaddressed and result.observed == "dropped":
+    if flow.direction == "in" and flow.family in link.unaddressed and result.kind is OutcomeKind.DROPPED:
         return SkippedInterface(link.interface, f"it has no IPv{flow.family} address, so some probes are dropped")
-    if result.predicted != "rejected" or has_drift:
-        return None
-    if result.blocked_by:
-        return SkippedInterface("", f"the firewall stops its traffic first, in {result.blocked_by}", result.spec_field)
-    if result.observed == "direct" and judge.is_unforwarded(flow):
-        return SkippedInterface("", f"this host forwards no IPv{flow.family} to reject", result.spec_field)
+    is_unseen_reject = result.predicted == "rejected" and not has_drift
+    is_filtered_in_pod = result.kind is OutcomeKind.FILTERED and not judge.is_shared
+    if is_filtered_in_pod or (is_unseen_reject and result.blocked_by):
+        return SkippedCheck(result.spec_field, f"the firewall stops its traffic first, in {result.blocked_by}")
+    if is_unseen_reject and result.kind is OutcomeKind.DIRECT and judge.is_unforwarded(flow):
+        return SkippedCheck(result.spec_field, f"this host forwards no IPv{flow.family} to reject")
     return None

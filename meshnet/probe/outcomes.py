@@ -14,12 +14,15 @@ from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.rules.extensions.connlabel import SetLabel
 from meshnet.core.rules.extensions.nat import Translate
+from meshnet.core.rules.extensions.owner import Owner
+from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.verdicts import Drop
 from meshnet.core.rules.ruleset import RuleSet
 from meshnet.core.rules.walk import final_target
 from meshnet.probe.cases.flows import Probe
 from meshnet.probe.listen import ListenerConfig
+from meshnet.probe.outcome_kind import Outcome, OutcomeKind, misrouted, not_sent
 from meshnet.probe.trace import MatchedRule, event_table, find_chain, find_target, matched_rules, redirect_port
 from meshnet.probe.traffic import sink
 from meshnet.probe.verify import ProbeResult, probe_result
@@ -30,12 +33,13 @@ class Stop:
     """How a probe was stopped.
 
     ``outcome`` is "dropped" or "rejected". ``firewall`` is the chain, if it is known to be another program's.
-    ``place`` describes the rule or the chain's policy.
+    ``place`` describes the rule or the chain's policy. A rule ``is_targeted`` if it names the port or the sender.
     """
 
     outcome: str
     firewall: str = ""
     place: str = ""
+    is_targeted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +51,7 @@ class Judge:
     ``is_shared``: other programs' rules may stop or translate whatever the specs leave alone.
     ``owns_inbound``: a spec says which ports are open, as in a pod.
     ``unknown_interface``: a temporary one, which the firewall has no reason to open.
+    ``is_idle``: test listeners stand in for the proxy.
     """
 
     rules: Mapping[Family, RuleSet]
@@ -56,6 +61,7 @@ class Judge:
     is_shared: bool = False
     owns_inbound: bool = False
     unknown_interface: str = ""
+    is_idle: bool = False
 
     def has_ended(self, probe: Probe, events: list[Event]) -> bool:
         return sink.find_exit(events) is not None or self._find_stop(probe.flow.family, events) is not None
@@ -67,7 +73,7 @@ class Judge:
         """Return where a probe went, according to its trace events."""
         flow = probe.flow
         if not events:
-            return probe_result(probe, f"not sent: {send_error}" if send_error else "dropped")
+            return probe_result(probe, not_sent(send_error) if send_error else "dropped")
         if probe.stray:
             return self._judge_stray(probe, events)
         if target := _own_forward(self.rules[flow.family], events):
@@ -107,14 +113,15 @@ class Judge:
         stop = self._find_stop(flow.family, events)
         outcome = "redirected"
         if (address, port) != (predicted.address, predicted.port):
-            outcome = f"forwarded to {format_address(flow.family, address)} port {port}"
+            outcome = misrouted(f"forwarded to {format_address(flow.family, address)} port {port}")
         elif _is_hairpinned(self.rules[flow.family], events) != predicted.hairpin:
-            outcome = f"forwarded {'without' if predicted.hairpin else 'with'} hairpin"
+            outcome = misrouted(f"forwarded {'without' if predicted.hairpin else 'with'} hairpin")
         elif stop and not (stop.firewall and flow.interface == self.unknown_interface):
             outcome = stop.outcome
         elif not stop and not sink.find_exit(events):
             is_on = (flow.family, flow.interface) in self.forwarding
-            outcome = "dropped" if is_on else f"dropped: IPv{flow.family} forwarding is off"
+            message = "dropped" if is_on else f"dropped: IPv{flow.family} forwarding is off"
+            outcome = Outcome(message, OutcomeKind.DROPPED)
         return replace(probe_result(probe, outcome), blocked_by=stop.firewall if stop else "")
 
     def _judge_stop(self, probe: Probe, stop: Stop, port: int | None) -> str:
@@ -128,12 +135,23 @@ class Judge:
         if port is None and predicted.disposition == "direct" and is_left_to_firewall:
             return "direct"
         if not self.is_shared:
-            return stop.outcome
+            return self._judge_stop_in_pod(probe, stop, port)
         if port is not None and (flow.direction, flow.interface) == ("in", self.unknown_interface):
             return self._receiver(probe, port)
         if stop.outcome == predicted.disposition:  # the right outcome, but it proves nothing about meshnet's rules
-            return f"{stop.outcome} by the firewall"
+            return Outcome(f"{stop.outcome} by the firewall", OutcomeKind.FILTERED)
         return stop.outcome
+
+    def _judge_stop_in_pod(self, probe: Probe, stop: Stop, port: int | None) -> str:
+        """Let a pod's firewall stop a probe, whose port and interface are made up. The legs test those in use."""
+        may_be_needed_later = self.is_idle and stop.is_targeted
+        if probe.flow.forwarded or may_be_needed_later or stop.outcome == probe.predicted.disposition:
+            return stop.outcome
+        if port is not None:
+            return self._receiver(probe, port)
+        if probe.predicted.disposition == "direct":
+            return "direct"
+        return Outcome(stop.outcome, OutcomeKind.FILTERED)
 
     def _find_port(self, flow: Flow, events: list[Event]) -> int | None:
         """Return the port that the probe is sent to, unless that is another program's business."""
@@ -153,15 +171,15 @@ class Judge:
             sock for sock in self.sockets if (sock.transport, sock.port) == key and flow.family in sock.families
         ]
         if not listeners:
-            return f"refused: nothing listens on port {port}"
+            return Outcome(f"refused: nothing listens on port {port}", OutcomeKind.NO_LISTENER)
         if self.is_shared and not any(_can_receive(listener, flow) for listener in listeners):
-            return f"refused: the proxy listens only on {listeners[0]}"
+            return Outcome(f"refused: the proxy listens only on {listeners[0]}", OutcomeKind.NO_LISTENER)
         if probe.predicted.port is not None:
-            return probe.predicted.disposition if port == probe.predicted.port else f"port {port}"
+            return probe.predicted.disposition if port == probe.predicted.port else misrouted(f"port {port}")
         for proxy in self.proxies:
             if (proxy.transport, proxy.port) == key:
                 return proxy.name
-        return f"port {port}"
+        return misrouted(f"port {port}")
 
     def _find_stop(self, family: Family, events: list[Event]) -> Stop | None:
         for event in events:
@@ -221,4 +239,5 @@ def stop_at(rules: RuleSet, event: Event) -> Stop | None:
         return None
     outcome = "rejected" if isinstance(target, Reject) else "dropped"
     text = printable(rule.display_text, MAX_DISPLAY_LENGTH)
-    return Stop(outcome, firewall, f"rule {event.number} of {chain_name} ({text})")
+    is_targeted = any(isinstance(match, Port | Owner) and not match.negated for match in rule.matches)
+    return Stop(outcome, firewall, f"rule {event.number} of {chain_name} ({text})", is_targeted)

@@ -12,7 +12,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family
-from meshnet.core.model.flow import Flow
+from meshnet.core.model.flow import Disposition, Flow
 from meshnet.core.model.observed.network import LOOPBACK_LINK, Address, IpSet, Link, NetworkConfig
 from meshnet.core.model.plan import RoutingEntry
 from meshnet.core.model.routing import PolicyRule, Route, unicast_route
@@ -103,12 +103,13 @@ class Proof:
         self, probes: Mapping[ProbeResult, bool], routing: Collection[RoutingEntry], sets: tuple[IpSet, ...]
     ) -> None:
         """Count the rules that these probes need. Each maps to whether it also needed a reply."""
-        for probe, namespace in _with_namespaces(probes, self._rule_sets, routing, sets):
-            self._add_probe(namespace, probe, probes[probe])
+        namespaces = dict(_with_namespaces([probe.flow for probe in probes], self._rule_sets, routing, sets))
+        for probe, has_reply in probes.items():
+            self._add_probe(namespaces[probe.flow], probe, has_reply)
 
     def _add_probe(self, namespace: SimulatedNamespace, probe: ProbeResult, has_reply: bool) -> None:
         outcome, path = _simulate(namespace, probe.flow, has_reply)
-        real_end = probe.observed if probe.observed in UNINTERCEPTED else "intercepted"
+        real_end = probe.kind if probe.kind in UNINTERCEPTED else "intercepted"
         if outcome.end != real_end or not outcome.is_answered:
             return  # the simulator can't reproduce this probe
         for switch in path - self._proven:
@@ -125,46 +126,42 @@ class Proof:
         return tuple(by_place.values())
 
 
-def failures_by_design(
-    probes: Collection[ProbeResult],
+def differences_by_design(
+    predictions: Mapping[Flow, Disposition],
     compiled: Sequence[RuleSet],
     routing: Collection[RoutingEntry],
     proxies: Sequence[ListenerConfig],
-) -> Iterator[ProbeResult]:
-    """Yield the failed probes that the spec's ``compiled`` rules treat just as the kernel's did."""
-    for probe, namespace in _with_namespaces(probes, compiled, routing, sets=()):
-        if probe.ok or probe.blocked_by:
-            continue
-        outcome, _ = _simulate(namespace, probe.flow, has_reply=True)
-        expected = {outcome.end, *(proxy.name for proxy in proxies if proxy.port == outcome.port)}
-        if not outcome.is_answered:
-            expected.add("dropped")
-        if probe.observed in expected:
-            yield probe
+    *,
+    with_replies: bool,
+) -> Iterator[Flow]:
+    """Yield the flows that even the spec's own ``compiled`` rules don't treat as predicted."""
+    for flow, namespace in _with_namespaces(predictions, compiled, routing, sets=()):
+        outcome, _ = _simulate(namespace, flow, with_replies)
+        ends = {outcome.end, *(proxy.name for proxy in proxies if proxy.port == outcome.port)}
+        if outcome.end != "undecided" and not (predictions[flow] in ends and outcome.is_answered):
+            yield flow
 
 
 def _with_namespaces(
-    probes: Collection[ProbeResult],
+    flows: Collection[Flow],
     rule_sets: Sequence[RuleSet],
     routing: Collection[RoutingEntry],
     sets: tuple[IpSet, ...],
-) -> Iterator[tuple[ProbeResult, SimulatedNamespace]]:
-    """Yield each probe with a simulated namespace that routes it as the testbed did."""
-    flows = [probe.flow for probe in probes]
+) -> Iterator[tuple[Flow, SimulatedNamespace]]:
+    """Yield each probe's flow with a simulated namespace that routes it as the testbed did."""
 
     @cache
     def namespace(way_out: str) -> SimulatedNamespace:
         return SimulatedNamespace(rule_sets, replace(_network(flows, way_out, routing), sets=sets))
 
     main_interface = next((flow.interface for flow in flows if flow.interface != "lo"), "lo")
-    for probe in probes:
-        flow = probe.flow
+    for flow in flows:
         if flow.exit:
-            yield probe, namespace(flow.exit)
+            yield flow, namespace(flow.exit)
         elif flow.interface == "lo" or flow.forwarded:
-            yield probe, namespace(main_interface)
+            yield flow, namespace(main_interface)
         else:
-            yield probe, namespace(flow.interface)
+            yield flow, namespace(flow.interface)
 
 
 def _simulate(namespace: SimulatedNamespace, flow: Flow, has_reply: bool) -> tuple[_Outcome, set[_Switch]]:

@@ -20,6 +20,7 @@ from meshnet.probe.cases.clash import clash_ports, clash_probes, connect_as_prox
 from meshnet.probe.cases.flows import Probe, generate_probes
 from meshnet.probe.cases.strays import skipped_strays, stray_probes
 from meshnet.probe.listen import LISTENER_BY_MSS, Listeners, listener_configs, needs_relay_to_answer
+from meshnet.probe.outcome_kind import misrouted, not_sent
 from meshnet.probe.results import ProbeResult as ProbeResult
 from meshnet.probe.results import SkippedInterface as SkippedInterface
 from meshnet.probe.results import UntouchedRule as UntouchedRule
@@ -175,7 +176,7 @@ class ProbeRun:
         client = ProbeClient(probe.flow, port, probe.stray)
         self._clients[index] = client
         if client.error:
-            self._outcomes[index] = f"not sent: {client.error}"
+            self._outcomes[index] = not_sent(client.error)
             return
         self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
         if client.was_stopped:
@@ -318,9 +319,9 @@ class ProbeRun:
         if (segment.destination, segment.port) != (flow.destination, flow.port):
             return
         expected_interface = self._testbed.layout.links[self._probes[index].link_index].interface
-        self._outcomes.setdefault(
-            index, "direct" if veth.link.interface == expected_interface else f"left via {veth.link.interface}"
-        )
+        interface = veth.link.interface
+        outcome = "direct" if interface == expected_interface else misrouted(f"left via {interface}")
+        self._outcomes.setdefault(index, outcome)
         if segment.flags == "S":
             raw_socket.send(craft.reset_packet(segment, (veth.peer_mac, veth.pod_mac)))
 

@@ -1,4 +1,4 @@
-"""``meshnet verify``: check with test packets that traffic gets through."""
+"""``meshnet verify``: test the rules with packets, and a running pod with a real connection."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import (
+    PORT,
     backend_option,
     netns_options,
     optional_spec_argument,
@@ -25,23 +26,32 @@ from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
 @optional_spec_argument
 @pod_manifest_option
 @netns_options
+@click.option(
+    "--connect",
+    type=PORT,
+    multiple=True,
+    help="Also make one real connection to this port of the application. Can be repeated.",
+)
 @click.option("--peer", metavar="NAME|PATH", help="Namespace to send inbound packets from.  [default: a temporary one]")
 @backend_option
-@click.option("-v", "--verbose", is_flag=True, help="Also list the probes that passed, and rules that none proves.")
+@click.option("-v", "--verbose", is_flag=True, help="Also list the stages, passed probes and unproven rules.")
 @output_option
 @clean_up_on_termination()
 def verify(spec: str | None, output_format: str, verbose: bool, **options: Any) -> int:
-    """Send test packets through a namespace, and say whether its traffic gets through as SPEC says.
+    """Send test packets through a namespace, and say whether it follows SPEC.
 
     Without SPEC or --pod, verify uses the applied specs, or else the spec that a pod's rules add up to.
 
-    It tests both directions of each leg: client to proxy, proxy to application, and outbound. A running proxy and
-    application see no connection, and test listeners stand in for those that aren't running.
-    The exit code is 1 if a packet goes wrong, if a rule or route is missing, or if nothing could be tested.
+    It tests both directions of each leg: client to proxy, proxy to application, and outbound. It also compares a
+    running proxy's ids, sockets and configuration with the spec. The programs see no test packet, and test listeners
+    stand in for those that aren't running. Only --connect shows that traffic gets through them.
+
+    The exit code is 1 if a packet or connection goes wrong, if a rule or route is missing, if a program contradicts
+    the spec, or if nothing could be tested.
 
     \b
     Examples:
-      meshnet verify --pid 4711
+      meshnet verify --pid 4711 --connect 8080
       meshnet verify --pod nginx-pod.yaml --pid 4711
       meshnet verify pod.yaml --netns pod
     """

@@ -14,7 +14,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from meshnet.core.kernel.packet_headers import ERROR_TYPES, FRAGMENT_OFFSET, ICMP, TCP, UDP, as_sighting, parse_packet
+from meshnet.core.kernel.packet_headers import (
+    ERROR_TYPES,
+    FRAGMENT_OFFSET,
+    ICMP,
+    TCP,
+    UDP,
+    Segment,
+    as_sighting,
+    parse_packet,
+)
 from meshnet.core.kernel.packet_ring import SOL_PACKET, PacketRing
 from meshnet.core.model.cidr import ADDRESS_BITS, Family
 from meshnet.core.model.observed.recording import CLASSIFIED_BYTES, FIN, RST, SYN, Content, PortPair, Sighting
@@ -123,6 +132,12 @@ class HeaderCapture:
                 microseconds=microseconds,
                 contents=classify(headers, payload) if headers.size else (),
             )
+
+    def segments(self) -> Iterator[tuple[str, Segment]]:
+        """Yield each waiting packet's interface, with its headers and first bytes. Call this as you would ``read``."""
+        for frame in self._ring.read():
+            if segment := parse_packet(frame.data, frame.length):
+                yield self._link_name(frame.interface), segment
 
     def _is_muted(self, packet: bytes) -> bool:
         """Recognise a muted flow's packets that were already in the ring, without the cost of parsing them."""

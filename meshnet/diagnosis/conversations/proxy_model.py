@@ -57,12 +57,15 @@ def own_connections(system: System, socket: ListeningSocket) -> list[Connection]
         for entry in system.dialled
         if entry.transport == socket.transport and entry.process is not None
         if entry.process == socket.process
-        or (_may_work_for(entry.process, socket.process) and entry.process not in listening)
+        or (may_work_for(entry.process, socket.process) and entry.process not in listening)
     ]
 
 
-def _may_work_for(worker: Process, master: Process | None) -> bool:
-    """Only root starts workers as another user. A name alone, such as python3, may be a client's too."""
+def may_work_for(worker: Process, master: Process | None) -> bool:
+    """Return whether a process may be a listener's worker.
+
+    Only root starts workers as another user. A name alone, such as python3, may be a client's too.
+    """
     return master is not None and is_same_program(worker, master) and master.uid in (0, worker.uid)
 
 

@@ -17,6 +17,7 @@ from meshnet.core.kernel.netns import Namespace, NamespaceRef, open_namespace
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.observed.application import Application
 from meshnet.core.model.observed.health import MAX_PORTS, MAX_PROXIES, Fault, ProxyHealth
+from meshnet.core.model.observed.sidecar_setup import SidecarSetup
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.ports import MAX_PORT, Transport
 from meshnet.host import unwrap_containers, unwrap_specs
@@ -65,6 +66,26 @@ def read_applications(namespace: Namespace, spec_name: str) -> tuple[Application
         reports = [_receive(connection, deadline) for connection in command.connections]
         return tuple(sorted({application for report in reports for application in report.applications}))
     return ()
+
+
+def read_sidecar_setups(namespace: Namespace) -> list[SidecarSetup]:
+    """Return how each sidecar that answers connects onward."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    setups = []
+    with debug.suppress(OSError, MeshnetError), contextlib.ExitStack() as stack, namespace.entered():
+        listeners = list(read_listeners(namespace).values())
+        for name, command in _connect(abstract_names(PREFIX), listeners, (), stack).items():
+            with debug.suppress(OSError, ValueError):
+                if command.connections and (setup := _receive(command.connections[0], deadline).setup):
+                    ports = _own_ports(name, listeners).intersection(setup.ports)
+                    setups.append(setup._replace(ports=tuple(sorted(ports))))
+    return setups
+
+
+def _own_ports(name: str, listeners: Sequence[ListeningSocket]) -> set[int]:
+    """Return the ports of a sidecar's user. It can't speak for another user's."""
+    uids = {listener.uid for listener in listeners if listener.port == _port(name)}
+    return {listener.port for listener in listeners if listener.uid in uids}
 
 
 def _read_containers(namespace: Namespace, deadline: float) -> Iterator[ProxyHealth]:
@@ -136,9 +157,8 @@ def _ask(name: str, command: _Command, listeners: Sequence[ListeningSocket], dea
         return _unknown(name, NO_ANSWER)
     proxy = _unknown(name, "")
     ports = {port for report in reports for port in report.ports}
-    if proxy.program == "sidecar":  # it can't speak for another user's ports
-        uids = {listener.uid for listener in listeners if listener.port == _port(name)}
-        ports &= {listener.port for listener in listeners if listener.uid in uids}
+    if proxy.program == "sidecar":
+        ports &= _own_ports(name, listeners)
     faults = find_faults(proxy.program, reports, listeners)
     all_ports = tuple(sorted({*proxy.ports, *ports}))[:MAX_PORTS]
     return replace(proxy, ports=all_ports, state="unhealthy" if faults else "healthy", faults=faults)

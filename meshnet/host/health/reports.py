@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from meshnet.core.model.cidr import Family, format_address, parse_address
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.observed.application import Application
+from meshnet.core.model.observed.sidecar_setup import SidecarSetup
 from meshnet.core.model.ports import MAX_PORT, Transport
 from meshnet.core.model.text import printable
 from meshnet.proxy.health.outcomes import MAX_FAILURE_TIMES, MAX_TARGETS
@@ -18,6 +19,7 @@ T = TypeVar("T")
 TRANSPORTS: tuple[Transport, ...] = ("tcp", "udp")
 MAX_REPORT_BYTES = 1 << 17
 MAX_AGE_SECONDS = 1e10
+MAX_MARK = 0xFFFFFFFF
 MAX_ERRNO = 4095
 MAX_REASON_LENGTH = 120
 
@@ -70,6 +72,7 @@ class Report:
     headers: tuple[Headers, ...]
     targets: tuple[Target, ...]
     applications: tuple[Application, ...] = ()
+    setup: SidecarSetup | None = None
 
 
 def parse_report(data: bytes) -> Report:
@@ -88,9 +91,21 @@ def parse_report(data: bytes) -> Report:
                 for name, _ in parts
                 for host, port in _list(document.get("applications", []), MAX_TARGETS)
             ),
+            _setup(document["setup"]) if document.get("setup") else None,
         )
     except (TypeError, LookupError, RecursionError, InvalidValue) as error:
         raise ValueError("invalid report") from error
+
+
+def _setup(entry: Any) -> SidecarSetup:
+    return SidecarSetup(
+        ports=tuple(_integer(port, MAX_PORT) for port in _list(entry["ports"], MAX_PORT)),
+        original_source=_typed(entry["original_source"], bool),
+        inbound_mark=_integer(entry["inbound_mark"], MAX_MARK),
+        outbound_mark=_integer(entry["outbound_mark"], MAX_MARK),
+        source_addresses=tuple(format_address(*_address(text)) for text in _list(entry["source_addresses"], 2)),
+        connects_to_loopback=_typed(entry["connects_to_loopback"], bool),
+    )
 
 
 def _headers(transport: Transport, entry: Any) -> Headers:

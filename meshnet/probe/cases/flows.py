@@ -120,7 +120,8 @@ class FlowGenerator:
         if inbound.tunnel_port is not None:
             yield f"inbound: tunnel port {inbound.tunnel_port}", self._inbound_flow(inbound.tunnel_port)
         # Without originalSource there are no rules for localhost, and REDIRECT comes before the kernel's own check.
-        if inbound.connect_to == "loopback" and inbound.original_source:
+        has_endpoints = inbound.may_have_localhost_endpoints and self.spec.profile != "istio"
+        if has_endpoints or (inbound.connect_to == "loopback" and inbound.original_source):
             intercepted = self._inbound_flow(self._intercepted_port())
             yield "inbound: to localhost", replace(intercepted, destination=self._loopback_address())
             yield "inbound: from localhost", replace(intercepted, source=self._loopback_address())
@@ -275,7 +276,8 @@ class FlowGenerator:
             return
         for cidr in sample(self.spec.outbound.cidrs):
             if cidr.family == self.family and LOOPBACK[self.family].covers(cidr):
-                yield f"application: listed loopback CIDR {cidr}", self._app_flow_via_lo(cidr.last, self.unlisted_port)
+                address = cidr.last - 1 if cidr.last == LOOPBACK[4].last else cidr.last  # not the broadcast address
+                yield f"application: listed loopback CIDR {cidr}", self._app_flow_via_lo(address, self.unlisted_port)
 
     def dns(self) -> Iterator[tuple[str, Flow]]:
         """Yield DNS queries over UDP and TCP, if DNS capture is enabled."""

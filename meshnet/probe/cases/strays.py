@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.flows import Probe
-from meshnet.probe.results import SkippedInterface
+from meshnet.probe.results import SkippedCheck
 from meshnet.probe.traffic.network import ProbeTestbed
 
 INVALID_SEGMENTS = {"FIN": "FA", "RST": "R"}
@@ -57,12 +57,12 @@ def _invalid_arrivals(probes: Iterable[Probe], predict: Callable[[Flow], Predict
     return tuple(strays.values())
 
 
-def skipped_strays(testbed: ProbeTestbed, strays: Iterable[Probe]) -> list[SkippedInterface]:
+def skipped_strays(testbed: ProbeTestbed, strays: Iterable[Probe]) -> list[SkippedCheck]:
     """Return an entry for the stray segments that can't be sent, if there are any."""
     if all(testbed.routes_stray(stray) for stray in strays):
         return []
     reason = "stray segments of local clients need the temporary interface; omit --peer"
-    return [SkippedInterface("", reason, "the seal")]
+    return [SkippedCheck("the seal", reason)]
 
 
 def _is_for_another_host(probe: Probe) -> bool:

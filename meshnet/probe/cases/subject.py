@@ -60,6 +60,7 @@ class Subject:
     live_intent: Intent | None = None  # with the addresses that are admitted now
     routing: Routing = Routing()  # of this spec alone
     backends: tuple[Backend, ...] = ()  # empty unless they are known
+    has_return_path: bool = False  # this spec asks for it
 
     @property
     def servers(self) -> list[str]:

@@ -19,8 +19,8 @@ from meshnet.core.model.flow import Flow
 from meshnet.core.model.intent import Intent
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.samples import FIRST_APP_ID, return_path_senders
-from meshnet.probe.checks.replies import is_left_alone
 from meshnet.probe.traffic import sink
+from meshnet.probe.traffic.cgroup_socket import own_cgroup
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.connections import open_socket, readable
 from meshnet.probe.traffic.network import ProbeTestbed
@@ -51,6 +51,11 @@ def check_backend_clash(pod: Namespace, intent: Intent, families: tuple[Family, 
             return pair.clash(BACKEND_PROBE, path.origin, port)
 
     return _probe_families(pod, intent, tuple(family for family in families if family in path.families), probe)
+
+
+def is_left_alone(intent: Intent, flow: Flow) -> bool:
+    """Return whether no spec captures a connection of a proxy. One that is captured would go to a real proxy."""
+    return predict_intent(intent, replace(flow, cgroup=own_cgroup())).disposition == "direct"
 
 
 def check_redirect_clash(pod: Namespace, intent: Intent, families: tuple[Family, ...], field: str) -> list[ProbeResult]:

@@ -13,6 +13,7 @@ from meshnet.core.model.names import matches_interface
 from meshnet.core.model.spec import Routing
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
+from meshnet.probe.outcome_kind import Outcome, OutcomeKind
 from meshnet.probe.traffic.network import first_outside_address, has_strict_rp_filter
 from meshnet.probe.verify import ProbeResult
 from meshnet.simulate.tproxy_path import tproxy_stops
@@ -47,10 +48,11 @@ def _links_rejecting_clients(pod: Namespace, routing: Routing) -> list[str]:
     ]
 
 
-def _failure(intent: Intent, interface: str, family: Family, outcome: str) -> ProbeResult:
+def _failure(intent: Intent, interface: str, family: Family, message: str) -> ProbeResult:
     address = first_outside_address(family)
     flow = Flow("in", family, "tcp", address, address + 1, port=80, interface=printable(interface))
     disposition, spec_field = _expectation(intent, interface, family)
+    outcome = Outcome(message, OutcomeKind.DROPPED)
     return ProbeResult(f"settings of {flow.interface}", flow, disposition, spec_field, outcome)
 
 

@@ -19,7 +19,8 @@ from meshnet.probe.cases.clash import clash_ports
 from meshnet.probe.cases.flows import MAIN_LINK, Probe
 from meshnet.probe.checks.reused_ports import CASES, PortUser, converse
 from meshnet.probe.listen import ListenerConfig, Listeners, make_transparent
-from meshnet.probe.results import ProbeResult, SkippedInterface
+from meshnet.probe.outcome_kind import Outcome, kind_of
+from meshnet.probe.results import ProbeResult, SkippedCheck
 from meshnet.probe.traffic import connections
 from meshnet.probe.traffic.client import open_as_sender
 from meshnet.probe.traffic.connections import ConnectionFault
@@ -46,7 +47,7 @@ class LaterPackets:
         self._ports = testbed.client_ports()
         self._low_ports = clash_ports()
         self.results: list[ProbeResult] = []
-        self.skipped: list[SkippedInterface] = []
+        self.skipped: list[SkippedCheck] = []
         self.proven: set[tuple[Family, str]] = set()
 
     def run(self, probes: Iterable[Probe]) -> None:
@@ -140,13 +141,14 @@ class LaterPackets:
             with ExitStack() as sockets:
                 steps(sockets)
         except OSError as error:
-            self.skipped.append(SkippedInterface("", f"cannot set it up: {describe_error(error)}", probe.name))
+            self.skipped.append(SkippedCheck(probe.name, f"cannot set it up: {describe_error(error)}"))
         except ConnectionFault as fault:
             if self._has_drift:
-                self.results.append(probe_result(probe, f"{fault} ({probe.name})"))
+                outcome = Outcome(f"{fault} ({probe.name})", kind_of(fault.args[0]))
+                self.results.append(probe_result(probe, outcome))
             else:
                 reason = f"{fault}, although meshnet's rules are complete. A firewall may be in the way"
-                self.skipped.append(SkippedInterface("", reason, probe.name))
+                self.skipped.append(SkippedCheck(probe.name, reason))
             raise
         else:
             self.results.append(probe_result(probe, probe.predicted.disposition))

@@ -17,7 +17,8 @@ from meshnet.core.model.own_proxy import Upstream
 from meshnet.core.model.proxy_address import parse_proxy_url
 from meshnet.core.model.text import printable
 from meshnet.probe.cases.proxied import TREATMENTS, DryRun, GroupCases
-from meshnet.probe.results import ProbeResult, SkippedInterface, Verification
+from meshnet.probe.outcome_kind import misrouted
+from meshnet.probe.results import ProbeResult, SkippedCheck, Verification
 from meshnet.proxy.egress.dry_runs import DIRECT, MAX_MESSAGE_BYTES, REJECTED, Answer
 from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.upstream.quick_connect import literal_endpoint
@@ -42,7 +43,7 @@ def check_proxy(
     """Test the proxy of ``server`` with the senders of ``name``, in their namespace. Raises OSError or ValueError."""
     upstreams = {via: upstream for via, (_, upstream) in policy.upstreams(server).items()}
     results: list[ProbeResult] = []
-    skipped: list[SkippedInterface] = []
+    skipped: list[SkippedCheck] = []
     refusals: dict[tuple[int, int], str] = {}
     for worker in workers:
         worker.settimeout(ANSWER_SECONDS)
@@ -50,7 +51,7 @@ def check_proxy(
     for group in groups_with_rules(policy, server, name):
         arrived = [probe.flow for probe in traced if probe.ok and (probe.spec, probe.port) == (server, group.port)]
         if not arrived:
-            skipped.append(SkippedInterface("", "no probe of its clients got there", f"the proxy on port {group.port}"))
+            skipped.append(SkippedCheck(f"the proxy on port {group.port}", "no probe of its clients got there"))
         if shared := policy.proxies[server].listeners.shared.get(group.port):
             arrived = [flow for flow in arrived if shared.group_at(flow.family, flow.source) is group]
         for family in FAMILIES:
@@ -113,24 +114,25 @@ def _result(run: DryRun, answer: Answer, server: str) -> ProbeResult:
         for rules in run.limits:
             interfaces = " or ".join(name for rule in rules for name in rule.interfaces)
             route += f", only on {interfaces}"
-    observed = _fault(run, answer) or predicted
+    fault = _fault(run, answer)
+    observed = misrouted(fault) if fault else predicted
     return ProbeResult(
         f"in the proxy, from {sender}: {run.title}", run.flow, predicted, field, observed, spec=spec, route=route
     )
 
 
-def _gaps(run: DryRun, answer: Answer, group: SenderGroup, upstream: Upstream | None) -> Iterator[SkippedInterface]:
+def _gaps(run: DryRun, answer: Answer, group: SenderGroup, upstream: Upstream | None) -> Iterator[SkippedCheck]:
     """Yield what a dry run can't show."""
     if run.question.name and run.route != REJECTED:
-        yield SkippedInterface("", "no resolver is asked, so each name is given made-up addresses", "lookups")
+        yield SkippedCheck("lookups", "no resolver is asked, so each name is given made-up addresses")
     if run.rule and run.rule.admits:
-        yield SkippedInterface("", "only a real lookup admits a name's addresses in the kernel", "names.addresses")
+        yield SkippedCheck("names.addresses", "only a real lookup admits a name's addresses in the kernel")
     if run.limits and answer.routing_error:
         reason = f"the proxy has no route to bind its socket to, as for {answer.routing_error}"
-        yield SkippedInterface("", reason, "to.interfaces")
+        yield SkippedCheck("to.interfaces", reason)
     if upstream:
         url = parse_proxy_url(upstream.url)
         field = f"upstream {run.via}"
-        yield SkippedInterface("", "nothing is sent to it. `meshnet status` shows whether it works", field)
+        yield SkippedCheck(field, "nothing is sent to it. `meshnet status` shows whether it works")
         if group.specs_with_interfaces and literal_endpoint(url.host, url.port) is None:
-            yield SkippedInterface("", f"the interface that leads to {url.host} is unknown without a lookup", field)
+            yield SkippedCheck(field, f"the interface that leads to {url.host} is unknown without a lookup")

@@ -8,6 +8,6 @@
 
 The packets use the namespace's real interfaces, addresses and routes, and the ids of its real programs.
 
-``scene.py`` reads those, and ``of_pod.py`` and ``of_host.py`` choose the legs. ``run.py`` sets up the ``checkpoints``
-that follow the packets, and ``exchange.py`` plays and judges one leg.
+``scene.py`` reads those, and the three ``of_`` files choose the legs. ``run.py`` sets up the ``checkpoints`` that
+follow the packets, and ``exchange.py`` plays and judges one leg.
 """

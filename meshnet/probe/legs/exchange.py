@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,10 +20,13 @@ from meshnet.core.rules.packet import ACK, RST, SYN
 from meshnet.probe.legs.checkpoints import Checkpoints, Hook, Sighting
 from meshnet.probe.legs.leg import Leg, LegKind
 from meshnet.probe.legs.outside import Outside, Untestable
+from meshnet.probe.legs.reply_route import find_wrong_turn
 from meshnet.probe.legs.scene import Identity, owner_of
 from meshnet.probe.listen import ListenerConfig
+from meshnet.probe.outcome_kind import not_sent
+from meshnet.probe.outcomes import Stop
 from meshnet.probe.traffic import craft
-from meshnet.probe.traffic.client import ProbeClient, send_raw
+from meshnet.probe.traffic.client import ProbeClient, send_datagram, send_raw
 
 PUSH = 0x08
 SEQUENCE_SPACE = 1 << 32
@@ -37,7 +40,10 @@ LOST_AFTER = {
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """What the legs of one family share. ``proxies`` are the listeners that the specs expect."""
+    """What the legs of one family share.
+
+    ``proxies`` are the listeners that the specs expect. ``udp_stand_ins`` are the application's stand-ins, by port.
+    """
 
     outside: Outside
     checkpoints: Checkpoints
@@ -45,6 +51,7 @@ class Stage:
     proxies: Sequence[ListenerConfig]
     proxy: Identity | None
     always_uses_cookies: bool
+    udp_stand_ins: Mapping[int, socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +78,7 @@ class Loss(Exception):
     turn: Turn
     fate: str
     outcome: str = "dropped"
-    firewall: str = ""
+    stop: Stop | None = None
     is_unexplained: bool = False
 
 
@@ -97,6 +104,8 @@ class Exchange:
             client_address = format_address(self._flow.family, arrival.segment.source)
             if self._leg.keeps_source and arrival.segment.source != self._flow.source:
                 raise Loss(self._first_turn, f"gets the source {client_address} from a NAT rule", "wrong-source")
+            if self._leg.tests_only_source:
+                return client_address
             received = arrival.segment
             if arrival.is_leaving:
                 self._server_interface = arrival.exit
@@ -118,7 +127,7 @@ class Exchange:
             self._client = ProbeClient(self._flow, self._opening.source_port)
             self._cleanup.callback(self._client.close)
             if self._client.error and not self._checkpoints.has_packets():
-                raise Loss(self._first_turn, f"cannot be sent: {self._client.error}", f"not sent: {self._client.error}")
+                raise Loss(self._first_turn, f"cannot be sent: {self._client.error}", not_sent(self._client.error))
         else:
             # Each leg has its own numbers, so that a late segment of an earlier leg isn't taken for its answer.
             sequence = self._opening.source_port << 8
@@ -197,12 +206,20 @@ class Exchange:
     def _finish_udp(self, received: Segment) -> None:
         turn = ANSWERS["udp"]
         self._checkpoints.reset()
+        is_for_application = self._server is not None and self._leg.proxy_ports is None
+        stand_in = self._stage.udp_stand_ins.get(received.port) if is_for_application else None
         try:
-            self._send_as_server(_reversed(received))
+            if stand_in:
+                send_datagram(stand_in, _reversed(received))
+            else:
+                self._send_as_server(_reversed(received))
         except OSError as error:
+            # A raw socket is routed without its ports, which these policy rules need.
+            if not stand_in and self._leg.reply_route:
+                raise Untestable("only the real server can send this reply") from error
             is_from_loopback = LOOPBACK[received.family].contains(received.family, received.destination)
-            if is_from_loopback and self._leg.kind is LegKind.RETURN_PATH:
-                return  # a raw socket is routed without its ports, so ``check_return_path`` tests this reply
+            if not stand_in and is_from_loopback and self._leg.kind is LegKind.RETURN_PATH:
+                return  # another leg tests this reply with a stand-in
             raise Loss(turn, f"cannot be sent: {error.strerror}") from error
         self._check_reply(turn, self._follow(turn, _is_opening)[-1])
 
@@ -270,6 +287,8 @@ class Exchange:
             raise Loss(turn, f"has the mark {end.mark:#x} and is routed to this host, instead of back to the {client}")
         if end.is_leaving:
             self._check_exit(turn, end)
+        if self._leg.reply_route and (fate := find_wrong_turn(self._flow, self._leg.reply_route, end.mark)):
+            raise Loss(turn, fate)
         if _ends(end.segment) != _ends(_reversed(self._opening)):
             source, destination = (_endpoint(self._flow.family, *pair) for pair in _ends(end.segment))
             raise Loss(turn, f"goes from {source} to {destination}, so the {client} does not recognise it")
@@ -284,7 +303,7 @@ class Exchange:
         path = self._checkpoints.follow(is_wanted)
         if path and (path[-1].is_delivered or path[-1].is_leaving):
             return path
-        tproxy_port = self._checkpoints.tproxy_port()
+        tproxy_port = self._checkpoints.tproxy_port() or self._expected_tproxy_port()
         if turn.is_first and tproxy_port:
             self._find_server(tproxy_port, None)
         self._raise_stop(turn)
@@ -297,9 +316,17 @@ class Exchange:
             fate = f"does not get past {printable(self._flow.interface)}, which is down or has an ingress filter"
         raise Loss(turn, fate, is_unexplained=True)
 
+    def _expected_tproxy_port(self) -> int | None:
+        """Return where TPROXY should send the leg. In nftables, a rule that finds no listener leaves no trace."""
+        ports = self._leg.proxy_ports
+        for proxy in self._stage.proxies:
+            if ports and ports.covers(proxy.port) and proxy.transparent and proxy.transport == self._flow.transport:
+                return proxy.port
+        return None
+
     def _raise_stop(self, turn: Turn) -> None:
         if stop := self._checkpoints.find_stop():
-            raise Loss(turn, f"is {stop.outcome} by {stop.place}", stop.outcome, stop.firewall)
+            raise Loss(turn, f"is {stop.outcome} by {stop.place}", stop.outcome, stop)
 
     def _send_as_client(self, segment: Segment) -> None:
         if self._leg.has_local_client:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.ports import PortRange
@@ -28,14 +28,31 @@ class LegKind(StrEnum):
         return self.split()[0]
 
 
+class Excuse(Enum):
+    """What may stop a leg's first packet without failing it, because its server, port or interface is made up."""
+
+    NONE = auto()
+    DEFAULT_DROP = auto()  # a policy, or a rule that names neither the port nor the sender
+    ANY_FIREWALL = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyRoute:
+    """The ``gateway`` or ``interface`` that a reply must use, and the ``mark`` with which the rules send it there."""
+
+    mark: int
+    gateway: str = ""
+    interface: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class Leg:
     """A connection, and what must happen to it.
 
     ``proxy_ports``: those of the listener that must intercept it, or None if it must not be intercepted.
     ``exits``: the interfaces by which its packets may leave. If there are none, any will do.
-    ``may_be_blocked``: a firewall may stop its first packet, because the server or the interface is made up.
     ``needs_route``: it uses a temporary interface, so the namespace's own routes don't lead there.
+    ``tests_only_source``: it ends with its first packet, and fails only if NAT changes the source.
     """
 
     kind: LegKind
@@ -43,8 +60,11 @@ class Leg:
     predicted: Prediction
     proxy_ports: PortRange | None = None
     exits: tuple[str, ...] = ()
-    may_be_blocked: bool = False
+    excuse: Excuse = Excuse.NONE
     needs_route: bool = False
+    tests_only_source: bool = False
+    reply_route: ReplyRoute | None = None
+    title: str = ""
 
     @property
     def has_local_client(self) -> bool:
@@ -61,4 +81,4 @@ class Leg:
 
     @property
     def name(self) -> str:
-        return f"{self.kind}: {self.flow.transport.upper()} port {self.flow.port}"
+        return self.title or f"{self.kind}: {self.flow.transport.upper()} port {self.flow.port}"

@@ -1,27 +1,21 @@
-"""Choose the legs of a router or a server: to its proxies, on its return path, and through its reply interfaces."""
+"""Choose the legs that lead to the proxies of a router or a server."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
 from meshnet.core.kernel.netlink.rtnetlink import addresses
 from meshnet.core.kernel.netlink.sender_routes import Origin, find_route
-from meshnet.core.model.cidr import LOCALHOST
-from meshnet.core.model.flow import Flow, Prediction
-from meshnet.core.model.intent import Intent
-from meshnet.core.model.names import SIDECAR_ID
+from meshnet.core.model.flow import Flow
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
-from meshnet.probe.cases.backends import Backend
-from meshnet.probe.cases.flows import TRANSPORTS
 from meshnet.probe.cases.layout import NetworkLayout
-from meshnet.probe.cases.samples import FIRST_APP_ID, return_path_senders, sample
-from meshnet.probe.legs.leg import Leg, LegKind
-from meshnet.probe.legs.of_pod import SPARE_PORT, Predictor, proxy_ports, temporary_attachment
-from meshnet.probe.legs.scene import Scene
+from meshnet.probe.cases.samples import sample
+from meshnet.probe.legs.leg import Excuse, Leg, LegKind
+from meshnet.probe.legs.of_pod import Predictor, proxy_ports
 from meshnet.probe.results import ProbeResult
 
 
@@ -58,7 +52,7 @@ def _to_proxy(sidecar: Spec, flow: Flow, layout: NetworkLayout, predict: Predict
         from_neighbour = replace(flow, source=link.neighbour[flow.family])
         if predict(from_neighbour) == predicted:
             return Leg(
-                LegKind.CLIENT_TO_PROXY, from_neighbour, predicted, ports, (link.interface,), may_be_blocked=True
+                LegKind.CLIENT_TO_PROXY, from_neighbour, predicted, ports, (link.interface,), excuse=Excuse.ANY_FIREWALL
             )
     if flow.source == link.peer[flow.family]:
         return Leg(LegKind.CLIENT_TO_PROXY, flow, predicted, ports, needs_route=True)
@@ -74,66 +68,3 @@ def _on_real_route(flow: Flow) -> Flow | None:
         if route.kind == "unicast" and route.source in reachable and not flow.transparent:
             return replace(flow, source=route.source, interface=route.device)
     return None
-
-
-def return_path_legs(intent: Intent, scene: Scene, layout: NetworkLayout, predict: Predictor) -> Iterator[Leg]:
-    """Yield the connections of a proxy that uses its client's address."""
-    path = intent.return_path
-    if path is None:
-        return
-    identity = next(iter(return_path_senders(intent).values()), {})
-    for family in sorted(set(layout.families).intersection(path.families)):
-        real = (link for link in scene.attachments if link.family == family and link.neighbour and link.remote)
-        link = next(real, temporary_attachment(layout, family))
-        client = link.remote or layout.main.remote_address[family]
-        onward = Flow(
-            "out", family, "tcp", client, link.peers[-1], port=SPARE_PORT, interface=link.interface, transparent=True
-        )
-        onward = replace(replace(onward, uid=FIRST_APP_ID, gid=FIRST_APP_ID), **identity)
-        flows = [replace(onward, transport=transport) for transport in TRANSPORTS]
-        if path.from_localhost and link.remote:
-            for server in (link.address, LOCALHOST[family].network):
-                flows.append(replace(onward, destination=server, interface="lo"))
-        for flow in flows:
-            if predict(flow).disposition == "direct":
-                yield Leg(LegKind.RETURN_PATH, flow, Prediction("direct", path.origin), may_be_blocked=True)
-
-
-def backend_legs(backends: Iterable[Backend], scene: Scene, layout: NetworkLayout, predict: Predictor) -> Iterator[Leg]:
-    """Yield the connections of ``unwrap`` to its real targets. A firewall that stops one also stops the requests."""
-    for backend in backends:
-        transport, family, address, port = backend.application
-        peers = (peer for link in scene.attachments if link.family == family for peer in link.peers)
-        client = next((peer for peer in peers if peer != address), None)
-        if client is None or family not in layout.families:
-            continue
-        port = port if backend.is_certain else SPARE_PORT
-        flow = Flow(
-            "out",
-            family,
-            transport,
-            client,
-            address,
-            port=port,
-            interface=backend.interface,
-            uid=SIDECAR_ID,
-            gid=SIDECAR_ID,
-        )
-        flow = replace(flow, transparent=True)
-        if predict(flow).disposition == "direct":
-            predicted = Prediction("direct", "routing.returnPath")
-            yield Leg(LegKind.RETURN_PATH, flow, predicted, may_be_blocked=not backend.is_certain)
-
-
-def reply_interface_legs(
-    interfaces: tuple[str, ...], scene: Scene, layout: NetworkLayout, predict: Predictor
-) -> Iterator[Leg]:
-    """Yield a request through each of ``routing.replyInterfaces``, whose reply must leave there too."""
-    predicted = Prediction("direct", "routing.replyInterfaces")
-    for link in scene.attachments:
-        if link.interface not in interfaces or link.family not in layout.families:
-            continue
-        client = layout.main.remote_address[link.family]
-        flow = Flow("in", link.family, "tcp", client, link.address, port=SPARE_PORT, interface=link.interface)
-        if predict(flow).disposition == "direct":
-            yield Leg(LegKind.CLIENT_TO_APPLICATION, flow, predicted, exits=(link.interface,), may_be_blocked=True)

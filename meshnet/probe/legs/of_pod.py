@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
+from meshnet.core.compiler import meaning
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family
 from meshnet.core.model.flow import Disposition, Flow, Prediction
 from meshnet.core.model.names import matches_interface
@@ -14,7 +15,7 @@ from meshnet.core.model.value import replace
 from meshnet.probe.cases.flows import FlowGenerator
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import boundary_ports, candidate_addresses, sample
-from meshnet.probe.legs.leg import Leg, LegKind
+from meshnet.probe.legs.leg import Excuse, Leg, LegKind
 from meshnet.probe.legs.scene import Attachment, Identity, Scene, owner_of
 
 DNS_PORT = 53
@@ -53,6 +54,40 @@ def pod_legs(spec: Spec, scene: Scene, layout: NetworkLayout, predict: Predictor
                 legs += chooser.inbound("udp")
             legs += chooser.outbound()
     return list(dict.fromkeys(legs))
+
+
+def relayed_requests(spec: Spec, scene: Scene, families: tuple[Family, ...]) -> Iterator[tuple[Flow, Flow]]:
+    """Yield TCP requests that the proxy gets, each with its onward connection as the spec describes it."""
+    proxies = {sock.process for sock in scene.proxy_sockets if sock.process}
+    others = [sock for sock in scene.listeners if sock not in scene.proxy_sockets and sock.process not in proxies]
+    served = sorted({sock.port for sock in others if sock.transport == "tcp"})
+    spare = (SPARE_PORT,) if spec.inbound.ports == "*" else boundary_ports(spec.inbound.ports)[:1]
+    attachments = [link for link in scene.attachments if link.family in families and link.peers]
+    for link in attachments[:MAX_INTERFACES]:
+        template = Flow("in", link.family, "tcp", link.peers[0], link.address, port=0, interface=link.interface)
+        requests = _intercepted(spec, template, served) or _intercepted(spec, template, spare)
+        for request in sample(requests, MAX_LISTENERS):
+            yield request, onward_flow(spec, scene.proxy, request)
+
+
+def _intercepted(spec: Spec, template: Flow, ports: Iterable[int]) -> list[Flow]:
+    requests = (replace(template, port=number) for number in ports)
+    return [request for request in requests if meaning.predict(spec, request).disposition == "inbound-proxy"]
+
+
+def onward_flow(spec: Spec, proxy: Identity, request: Flow) -> Flow:
+    """Return the connection with which a proxy that follows the spec passes a request to the application."""
+    inbound = spec.inbound
+    localhost = LOCALHOST[request.family].network
+    flow = proxy.sending(replace(request, direction="out", interface="lo"))
+    if inbound.connect_to == "loopback":
+        flow = replace(flow, destination=localhost)
+    if inbound.original_source:
+        mark = spec.marks.inbound if request.transport == "tcp" else flow.mark
+        return replace(flow, transparent=True, mark=mark)
+    if inbound.connect_to == "loopback":
+        return replace(flow, source=localhost)
+    return replace(flow, source=spec.passthrough.for_family(request.family).network)
 
 
 def temporary_attachment(layout: NetworkLayout, family: Family) -> Attachment:
@@ -169,24 +204,14 @@ class _Chooser:
         return list(filter(self._is_intercepted, requests))[:1]
 
     def _to_application(self, request: Flow) -> Iterator[Leg]:
-        """Yield the proxy's onward connection: as its open connections show it, or else as the spec says."""
-        inbound = self._spec.inbound
-        flow = self._scene.proxy.sending(replace(request, direction="out", interface="lo"))
+        """Yield the proxy's onward connection as the spec says, to where its open connections go."""
+        flow = onward_flow(self._spec, self._scene.proxy, request)
         observed = [
-            replace(flow, destination=sock.peer_address, mark=sock.mark, transparent=True)
+            replace(flow, destination=sock.peer_address)
             for sock in self._scene.borrowed
             if (sock.transport, sock.peer_port) == (request.transport, request.port)
             if sock.peer_address in (request.destination, self._localhost)
         ]
-        if inbound.connect_to == "loopback":
-            flow = replace(flow, destination=self._localhost)
-        if inbound.original_source:
-            mark = self._spec.marks.inbound if request.transport == "tcp" else flow.mark
-            flow = replace(flow, transparent=True, mark=mark)
-        elif inbound.connect_to == "loopback":
-            flow = replace(flow, source=self._localhost)
-        else:
-            flow = replace(flow, source=self._spec.passthrough.for_family(self._family).network)
         for onward in observed or [flow]:
             yield self._direct_leg(LegKind.PROXY_TO_APPLICATION, onward, "inbound.originalSource")
 
@@ -253,13 +278,29 @@ class _Chooser:
         exits = attachment.twins
         if flow.direction == "out" and not attachment.is_temporary:
             exits = tuple(other.interface for other in self._scene.attachments if other.family == self._family)
-        is_for_server = kind in (LegKind.APPLICATION_TO_SERVER, LegKind.PROXY_TO_SERVER)
         return Leg(
             kind,
             flow,
             predicted,
             proxy_ports(self._spec, flow, predicted),
             exits,
-            may_be_blocked=is_for_server and not self._spec.is_only_a_sidecar,
+            excuse=self._excuse(kind, flow),
             needs_route=attachment.is_temporary,
         )
+
+    def _excuse(self, kind: LegKind, flow: Flow) -> Excuse:
+        """Let a firewall drop what nothing in the pod is known to use."""
+        if kind in (LegKind.APPLICATION_TO_SERVER, LegKind.PROXY_TO_SERVER):
+            if not self._spec.is_only_a_sidecar:
+                return Excuse.ANY_FIREWALL
+            is_in_use = flow.port in self._scene.called_ports or self._is_captured_query(flow)
+        elif kind is LegKind.CLIENT_TO_PROXY:
+            is_in_use = any(
+                (sock.transport, sock.port) == (flow.transport, flow.port) for sock in self._scene.listeners
+            )
+        else:
+            is_in_use = True
+        return Excuse.NONE if is_in_use else Excuse.DEFAULT_DROP
+
+    def _is_captured_query(self, flow: Flow) -> bool:
+        return flow.transport == "udp" and flow.port == DNS_PORT and self._spec.dns.capture != "off"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -20,12 +21,15 @@ from meshnet.probe.cases.subject import Subject
 from meshnet.probe.legs import of_host
 from meshnet.probe.legs.checkpoints import Checkpoints, checkpoint_rules
 from meshnet.probe.legs.exchange import Exchange, Loss, Stage
-from meshnet.probe.legs.leg import Leg, LegKind
+from meshnet.probe.legs.leg import Excuse, Leg, LegKind, ReplyRoute
 from meshnet.probe.legs.of_pod import pod_legs
+from meshnet.probe.legs.of_return_path import way_back_legs
 from meshnet.probe.legs.outside import Outside, Untestable
+from meshnet.probe.legs.reply_route import find_wrong_turn
 from meshnet.probe.legs.scene import Scene
 from meshnet.probe.listen import ListenerConfig, Listeners
-from meshnet.probe.results import ProbeResult, SkippedInterface, Verification
+from meshnet.probe.outcome_kind import OutcomeKind, kind_of
+from meshnet.probe.results import ProbeResult, SkippedCheck, Verification
 from meshnet.probe.traffic import sink
 from meshnet.probe.traffic.network import ProbeTestbed
 from meshnet.probe.verify import probe_result
@@ -35,7 +39,11 @@ SHORT_PATIENCE_SECONDS = 0.06
 """Once a leg has failed, the verdict no longer depends on the others."""
 
 
-@links.shared_handles()
+SOURCE_NAT_REMEDY = (
+    "a NAT rule replaces the client's address; apply the spec with --backend nftables, whose rules come first"
+)
+
+
 def probe_legs(
     pod: Namespace,
     subject: Subject,
@@ -43,29 +51,46 @@ def probe_legs(
     first_packets: Sequence[ProbeResult],
     rules: Sequence[RuleSet],
     rule_numbers: Callable[[Family], RuleNumbers],
+    select: Callable[[Sequence[Leg]], Sequence[Leg]] = list,
 ) -> Verification:
-    """Choose and play the legs of a spec. Raises MeshnetError if the kernel lacks what that needs."""
+    """Play the legs of a spec that ``select`` keeps. Raises MeshnetError if the kernel lacks what that needs."""
+
+    def choose(layout: NetworkLayout) -> Sequence[Leg]:
+        return select(_choose_legs(subject, scene, first_packets, layout))
+
+    result = play_legs(pod, subject, scene, choose, rules, rule_numbers)
+    notices = list(_limits(scene, result.probes))
+    if any((probe.leg, probe.kind) == (LegKind.RETURN_PATH, OutcomeKind.WRONG_SOURCE) for probe in result.probes):
+        notices.append(SOURCE_NAT_REMEDY)
+    return replace(result, notices=tuple(notices))
+
+
+@links.shared_handles()
+def play_legs(
+    pod: Namespace,
+    subject: Subject,
+    scene: Scene,
+    choose: Callable[[NetworkLayout], Sequence[Leg]],
+    rules: Sequence[RuleSet],
+    rule_numbers: Callable[[Family], RuleNumbers],
+) -> Verification:
+    """Play the legs that ``choose`` returns for a temporary network. Raises MeshnetError like ``probe_legs``."""
     with subject.testbed(pod, peer=None) as testbed, ExitStack() as cleanup:
-        legs = _choose_legs(subject, scene, first_packets, testbed.layout)
+        legs = choose(testbed.layout)
         run = LegRun(testbed, Outside(testbed, cleanup), scene, subject)
         by_family = {rule_set.family: rule_set for rule_set in rules}
         for family in subject.families:
             run.play(legs, by_family.get(family, RuleSet(family)), rule_numbers)
-    return Verification(
-        tuple(run.results),
-        tuple(dict.fromkeys(run.skipped)),
-        notices=tuple(_limits(scene, legs)),
-        has_untested_legs=bool(run.skipped),
-    )
+    return Verification(tuple(run.results), tuple(dict.fromkeys(run.skipped)), has_untested_legs=bool(run.skipped))
 
 
-def _limits(scene: Scene, legs: Sequence[Leg]) -> Iterator[str]:
+def _limits(scene: Scene, probes: Sequence[ProbeResult]) -> Iterator[str]:
     """Yield what a running pod lacks, so that its legs show less than they seem to."""
     if not scene.proxy_sockets:
         return
     if scene.attachments and not any(attachment.remote for attachment in scene.attachments):
         yield "the pod has no default route, so only clients and servers in its own subnet were tested"
-    probed = {(leg.flow.transport, leg.flow.port) for leg in legs if leg.kind is LegKind.PROXY_TO_APPLICATION}
+    probed = {(probe.flow.transport, probe.flow.port) for probe in probes if probe.leg == LegKind.PROXY_TO_APPLICATION}
     if probed and probed.isdisjoint((sock.transport, sock.port) for sock in scene.listeners):
         yield "no application listens on an intercepted port of the pod's address, so a test listener stood in"
 
@@ -80,11 +105,7 @@ def _choose_legs(
         first_packets = [probe for probe in first_packets if probe.flow.forwarded]  # those of the pod's guests
     sidecar = subject.interception or subject.intent.sidecar
     legs += of_host.intercepted_legs(sidecar, first_packets, layout, predict)
-    if subject.backends:
-        legs += of_host.backend_legs(subject.backends, scene, layout, predict)
-    elif subject.routing.return_path:
-        legs += of_host.return_path_legs(subject.intent, scene, layout, predict)
-    legs += of_host.reply_interface_legs(subject.routing.reply_interfaces, scene, layout, predict)
+    legs += way_back_legs(subject, scene, layout)
     return legs
 
 
@@ -93,14 +114,15 @@ class LegRun:
 
     def __init__(self, testbed: ProbeTestbed, outside: Outside, scene: Scene, subject: Subject) -> None:
         self.results: list[ProbeResult] = []
-        self.skipped: list[SkippedInterface] = []
+        self.skipped: list[SkippedCheck] = []
         self._testbed = testbed
         self._outside = outside
         self._scene = scene
         self._proxies = subject.proxy_listeners()
         self._is_shared = subject.has_hosts
         self._ports = testbed.client_ports()
-        self._failed: set[tuple[LegKind, Family, str]] = set()
+        self._failed: set[tuple[str, Family, str]] = set()
+        self._udp_stand_ins: dict[int, socket.socket] = {}
 
     def play(self, legs: Sequence[Leg], rules: RuleSet, rule_numbers: Callable[[Family], RuleNumbers]) -> None:
         """Play the legs of the family of ``rules``. Raises ToolError if their packets can't be traced."""
@@ -115,7 +137,9 @@ class LegRun:
             checkpoints = Checkpoints(tracer, rules, PATIENCE_SECONDS)
             proxy = self._scene.proxy if self._testbed.spec.intercepts_anything else None
             always_uses_cookies = _always_uses_cookies(self._testbed.pod)
-            stage = Stage(self._outside, checkpoints, listeners, self._proxies, proxy, always_uses_cookies)
+            stage = Stage(
+                self._outside, checkpoints, listeners, self._proxies, proxy, always_uses_cookies, self._udp_stand_ins
+            )
             for leg in playable:
                 if self._failed:
                     checkpoints.patience = SHORT_PATIENCE_SECONDS
@@ -133,6 +157,7 @@ class LegRun:
     def _open_stand_ins(self, legs: Sequence[Leg], stack: ExitStack) -> Iterator[ListeningSocket]:
         """Open a test listener for each server that isn't running, and yield its description."""
         family = legs[0].flow.family
+        self._udp_stand_ins = {}
         configs = []
         # A sidecar has all of its ports or none, so a missing one is a fault. A host may have several proxies.
         if self._is_shared or not self._scene.proxy_sockets:
@@ -145,7 +170,9 @@ class LegRun:
             if (config.transport, config.port) in taken:
                 continue
             with suppress(BusyError):  # the real server has just started
-                stack.enter_context(Listeners([config]))
+                (server,) = stack.enter_context(Listeners([config])).servers
+                if (config.name, config.transport) == ("direct", "udp"):
+                    self._udp_stand_ins[config.port] = server
             yield ListeningSocket(config.transport, family, None, config.port, transparent=config.transparent)
 
     def _add_checkpoints(self, family: Family, ports: dict[Leg, tuple[int, int]], stack: ExitStack) -> list[Leg]:
@@ -164,23 +191,37 @@ class LegRun:
         return [leg for leg in ports if leg not in arriving_udp]
 
     def _play_leg(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> None:
-        passed = replace(probe_result(self._as_probe(leg), leg.predicted.disposition), leg=leg.kind.value)
         try:
-            self.results.append(replace(passed, server_sees=self._play_or_repeat(stage, leg, ports)))
+            self._pass(leg, server_sees=self._play_or_repeat(stage, leg, ports))
         except Untestable as error:
             self._skip(leg, str(error))
         except Loss as loss:
-            problem = f"the {loss.turn.name} {loss.fate}"
-            is_to_any_host = not leg.has_local_server and leg.kind is not LegKind.RETURN_PATH
-            may_be_blocked = leg.may_be_blocked or (self._is_shared and is_to_any_host)
-            if may_be_blocked and loss.turn.is_first and loss.firewall:
-                self._skip(leg, problem)
-                return
-            outcome = "lost-reply" if loss.turn.is_reply else loss.outcome
-            if outcome == passed.predicted:
-                outcome = "misrouted"
-            self._failed.add(_group(leg))
-            self.results.append(replace(passed, observed=outcome, blocked_by=loss.firewall, problem=problem))
+            self._judge_loss(leg, loss)
+
+    def _judge_loss(self, leg: Leg, loss: Loss) -> None:
+        problem = f"the {loss.turn.name} {loss.fate}"
+        outcome = "lost-reply" if loss.turn.is_reply else loss.outcome
+        if leg.tests_only_source and kind_of(outcome) is not OutcomeKind.WRONG_SOURCE:
+            return
+        if self._is_excused(leg, loss):
+            self._skip(leg, problem)
+            return
+        if kind_of(outcome).value == leg.predicted.disposition:
+            outcome = "misrouted"
+        self._fail(leg, outcome, problem, firewall=loss.stop.firewall if loss.stop else "")
+
+    def _is_excused(self, leg: Leg, loss: Loss) -> bool:
+        """Return whether a loss says nothing about real traffic."""
+        if not loss.turn.is_first:
+            return False
+        if leg.reply_route:  # the port may be closed, intercepted, or published for a container
+            return True
+        if loss.stop is None or not loss.stop.firewall:
+            return False
+        is_to_any_host = not leg.has_local_server and leg.kind is not LegKind.RETURN_PATH
+        if leg.excuse is Excuse.ANY_FIREWALL or (self._is_shared and is_to_any_host):
+            return True
+        return leg.excuse is Excuse.DEFAULT_DROP and not loss.stop.is_targeted
 
     def _play_or_repeat(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> str:
         """Play a leg. A busy kernel may lose a packet once, so a loss without a cause gets a second try."""
@@ -191,8 +232,28 @@ class LegRun:
                 raise
         return Exchange(stage, leg, ports[1]).play()
 
+    def _pass(self, leg: Leg, server_sees: str = "") -> None:
+        result = probe_result(self._as_probe(leg), leg.predicted.disposition)
+        self.results.append(replace(result, leg=leg.kind.value, server_sees=server_sees))
+
+    def _fail(self, leg: Leg, outcome: str, problem: str, firewall: str = "") -> None:
+        self._failed.add(_group(leg))
+        result = probe_result(self._as_probe(leg), outcome)
+        self.results.append(replace(result, leg=leg.kind.value, blocked_by=firewall, problem=problem))
+
+    def _judge_route_alone(self, leg: Leg, route: ReplyRoute) -> None:
+        if fate := find_wrong_turn(leg.flow, route, route.mark):
+            self._fail(leg, "lost-reply", f"the reply {fate}")
+        else:
+            self._pass(leg)
+
     def _skip(self, leg: Leg, reason: str) -> None:
-        self.skipped.append(SkippedInterface("", reason, f"{leg.kind} over {leg.flow.transport.upper()}"))
+        """Record that a leg's packets can't tell. The route of its reply can still be looked up."""
+        if leg.reply_route:
+            self._judge_route_alone(leg, leg.reply_route)
+            if not leg.reply_route.mark:  # no rule takes part, so the lookup says it all
+                return
+        self.skipped.append(SkippedCheck(f"{leg.kind} over {leg.flow.transport.upper()}", reason))
 
 
 def _always_uses_cookies(pod: Namespace) -> bool:
@@ -202,5 +263,5 @@ def _always_uses_cookies(pod: Namespace) -> bool:
         return False
 
 
-def _group(leg: Leg) -> tuple[LegKind, Family, str]:
-    return leg.kind, leg.flow.family, leg.flow.transport
+def _group(leg: Leg) -> tuple[str, Family, str]:
+    return leg.title or leg.kind, leg.flow.family, leg.flow.transport

@@ -24,6 +24,7 @@ from meshnet.core.model.value import replace
 from meshnet.probe.cases.layout import UNROUTABLE_CIDRS
 from meshnet.probe.cases.samples import FIRST_APP_ID, sample
 from meshnet.probe.listen import listener_configs
+from meshnet.probe.pod_ids import current_ids
 from meshnet.probe.traffic.veths import first_outside_address
 
 FAMILIES: tuple[Family, ...] = (4, 6)
@@ -101,7 +102,9 @@ def owner_of(listener: ListeningSocket) -> Identity:
 
 def read_scene(namespace: Namespace, spec: Spec, routes: Sequence[Route]) -> Scene:
     """Return the scene around a sidecar's spec. Call this before the probes add interfaces and listeners."""
-    listeners = listening_sockets(namespace)
+    ids = current_ids()
+    listeners = tuple(map(ids.socket_in_pod, listening_sockets(namespace)))
+    processes = [ids.process_in_pod(process) for process in processes_in(os.fstat(namespace.fd))]
     proxy_ports = {(config.transport, config.port) for config in listener_configs(spec, 4, ())}
     proxy_sockets = tuple(listener for listener in listeners if (listener.transport, listener.port) in proxy_ports)
     attachments: list[Attachment] = []
@@ -122,7 +125,7 @@ def read_scene(namespace: Namespace, spec: Spec, routes: Sequence[Route]) -> Sce
         tuple(attachments),
         listeners,
         proxy_sockets,
-        find_proxy(spec, proxy_sockets, processes_in(os.fstat(namespace.fd))),
+        find_proxy(spec, proxy_sockets, processes),
         _borrowed_connections(namespace, listeners, own) if proxy_sockets else (),
         tuple(dict.fromkeys(called_ports)),
         is_loopback_down="lo" not in running,
@@ -213,5 +216,5 @@ def _borrowed_connections(
     for sock in read_connections(namespace, listeners).values():
         is_to_server = sock.transport == "tcp" and sock.peer_port in ports and (sock.family, sock.peer_address) in own
         if is_to_server and sock.transparent and _is_peer(sock.family, sock.address, own):
-            by_kind[sock.peer_address, sock.peer_port, sock.mark] = sock
+            by_kind[sock.peer_address, sock.peer_port] = sock
     return sample(list(by_kind.values()))

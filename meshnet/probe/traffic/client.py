@@ -16,6 +16,7 @@ from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, format_address
 from meshnet.core.model.errors import PermissionMissing
 from meshnet.core.model.flow import Flow
 from meshnet.probe.listen import ADDRESS_FAMILY, IP_PKTINFO, make_transparent
+from meshnet.probe.pod_ids import current_ids
 from meshnet.probe.traffic.cgroup_socket import open_in_cgroup, own_cgroup
 from meshnet.probe.traffic.craft import DNS_QUERY, segment_bytes, stray_segment
 
@@ -107,18 +108,27 @@ class ProbeClient:
 
 def send_raw(sender: Flow, segment: Segment) -> None:
     """Send one packet with the owner, cgroup and mark of ``sender``. Raises OSError if it has no route."""
-    family = segment.family
-    source = segment.source.to_bytes(ADDRESS_BITS[family] // 8)
     with open_as_sender(sender, is_stray=True) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", sender.mark))
-        make_transparent(sock, family)
-        # Before Linux 5.17, a raw socket can't bind to another host's address, but it can name one for a packet.
-        if family == 4:
-            packet_info = socket.SOL_IP, IP_PKTINFO, struct.pack("=I4s4x", 0, source)
-        else:
-            packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, struct.pack("=16sI", source, 0)
-        with contextlib.suppress(PermissionError):  # a rule has dropped it, which the trace shows
-            sock.sendmsg([segment_bytes(segment)], [packet_info], 0, (format_address(family, segment.destination), 0))
+        make_transparent(sock, segment.family)
+        _send_from_source(sock, segment, segment_bytes(segment), port=0)
+
+
+def send_datagram(listener: socket.socket, segment: Segment) -> None:
+    """Send a test listener's reply. Unlike a raw packet, it is routed by its ports too. Raises OSError."""
+    _send_from_source(listener, segment, DNS_QUERY, port=segment.port)
+
+
+def _send_from_source(sock: socket.socket, segment: Segment, data: bytes, *, port: int) -> None:
+    family = segment.family
+    source = segment.source.to_bytes(ADDRESS_BITS[family] // 8)
+    # Before Linux 5.17, a raw socket can't bind to another host's address, but it can name one for a packet.
+    if family == 4:
+        packet_info = socket.SOL_IP, IP_PKTINFO, struct.pack("=I4s4x", 0, source)
+    else:
+        packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, struct.pack("=16sI", source, 0)
+    with contextlib.suppress(PermissionError):  # a rule has dropped it, which the trace shows
+        sock.sendmsg([data], [packet_info], 0, (format_address(family, segment.destination), port))
 
 
 def open_as_sender(flow: Flow, *, is_stray: bool = False) -> socket.socket:
@@ -148,10 +158,13 @@ def _create_socket_as_owner(flow: Flow, *, is_stray: bool = False) -> socket.soc
     switched for one thread, so the caller's other threads keep their privileges.
     """
     original_groups = os.getgroups()
-    groups_changed = _set_groups(flow.groups)
+    ids = current_ids()
+    groups_changed = _set_groups([ids.groups.on_node(group) for group in flow.groups])
     try:
-        _set_filesystem_id("gid", flow.gid)
-        _set_filesystem_id("uid", flow.uid)
+        if flow.gid is not None:
+            _set_filesystem_id("gid", ids.groups.on_node(flow.gid))
+        if flow.uid is not None:
+            _set_filesystem_id("uid", ids.users.on_node(flow.uid))
         if is_stray:
             return socket.socket(ADDRESS_FAMILY[flow.family], socket.SOCK_RAW, RAW_PROTOCOLS[flow.transport])
         protocol = ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
@@ -163,9 +176,7 @@ def _create_socket_as_owner(flow: Flow, *, is_stray: bool = False) -> socket.soc
             _set_groups(original_groups)
 
 
-def _set_filesystem_id(kind: str, number: int | None) -> None:
-    if number is None:
-        return
+def _set_filesystem_id(kind: str, number: int) -> None:
     libc.call(f"setfs{kind}", number)
     if libc.call(f"setfs{kind}", number) & 0xFFFFFFFF != number:  # the call reports no error, only the previous id
         raise PermissionMissing(

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import Family
 from meshnet.probe.listen import ADDRESS_FAMILY
+from meshnet.probe.outcome_kind import not_sent
 from meshnet.probe.verify import POLL_SECONDS, REPLY_TIMEOUT_SECONDS
 
 Endpoint = tuple[str, int]
@@ -62,7 +63,7 @@ def open_socket(namespace: Namespace, family: Family, sockets: ExitStack) -> soc
 def start_connecting(sock: socket.socket, source: Endpoint, destination: Endpoint) -> None:
     sock.bind(source)
     if (code := sock.connect_ex(destination)) not in (0, errno.EINPROGRESS):
-        raise ConnectionFault("rejected" if code == errno.ECONNREFUSED else f"not sent: {errno.errorcode[code]}")
+        raise ConnectionFault("rejected" if code == errno.ECONNREFUSED else not_sent(errno.errorcode[code]))
 
 
 def accept(listener: socket.socket, client: socket.socket, sockets: ExitStack) -> socket.socket:

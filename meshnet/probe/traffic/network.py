@@ -16,11 +16,13 @@ from dataclasses import replace
 from meshnet.core.kernel import debug, links, netns
 from meshnet.core.kernel.netlink import conntrack, flow_routes, link_state
 from meshnet.core.kernel.netlink.interfaces import read_interfaces
+from meshnet.core.kernel.netlink.rtnetlink import read_routing
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, Family, format_address, parse_address
 from meshnet.core.model.errors import MeshnetError, ToolError, UsageError
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import PROBE_NETWORKS, matches_interface
+from meshnet.core.model.routing import PolicyRule
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
 from meshnet.probe.cases.flows import Probe
@@ -46,6 +48,29 @@ def has_strict_rp_filter(pod: Namespace, interface: str) -> bool:
     """Return whether an interface filters strictly. The kernel uses the larger of its own value and that of "all"."""
     values = (int(links.read_sysctl(pod, f"net/ipv4/conf/{key}/rp_filter")) for key in ("all", interface))
     return max(values) == STRICT_RP_FILTER
+
+
+def forget_killed_run(families: tuple[Family, ...]) -> None:
+    """Delete a killed run's policy rules, and the conntrack entries of its probes, which look like real traffic."""
+    for family in families:
+        rules = [rule for rule in read_routing(family, flow_routes.PROTOCOL).rules if rule.table in flow_routes.TABLES]
+        if not rules:
+            continue
+        entries = conntrack.list_entries(family, (conntrack.TCP,))
+        conntrack.delete_entries(entry for entry in entries if any(_is_rule_for(rule, entry) for rule in rules))
+    flow_routes.clear()
+
+
+def _is_rule_for(rule: PolicyRule, entry: conntrack.Entry) -> bool:
+    """Return whether a probe's policy rule is for either direction of a connection."""
+    if rule.source is None or rule.destination is None:
+        return False
+    for (source, source_port), (destination, port) in (entry.original, entry.original[::-1]):
+        has_addresses = (source, destination) == (rule.source.network, rule.destination.network)
+        has_ports = rule.source_ports in (None, (source_port, source_port)) and rule.ports in (None, (port, port))
+        if has_addresses and has_ports:
+            return True
+    return False
 
 
 def _example_name(wildcard: str, patterns: tuple[str, ...]) -> str:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from meshnet.core.kernel.abstract_sockets import CREDENTIALS
+from meshnet.core.model.observed.sidecar_setup import SidecarSetup
 from meshnet.proxy.health.outcomes import Outcomes, Streak
 from meshnet.proxy.health.reasons import report_reasons
 from meshnet.proxy.local_addresses import is_local
@@ -101,7 +102,7 @@ def _is_root(client: socket.socket) -> bool:
 
 
 class HealthServer(Reports):
-    """Reports the ``outcomes`` of each transport, the ``ports`` that the proxy listens on, and unwrap's targets."""
+    """Reports the ``outcomes`` of each transport, the proxy's ``ports``, unwrap's targets and a sidecar's ``setup``."""
 
     def __init__(
         self,
@@ -109,10 +110,12 @@ class HealthServer(Reports):
         ports: Iterable[int],
         outcomes: Mapping[str, Outcomes],
         applications: Iterable[Endpoint] = (),
+        setup: SidecarSetup | None = None,
     ) -> None:
         super().__init__(listener, self.report)
         self._ports = sorted(ports)
         self._outcomes = outcomes
+        self._setup = setup._asdict() if setup else None
         self._applications = [(endpoint.host, endpoint.port) for endpoint in applications]
 
     def report(self) -> bytes:
@@ -120,7 +123,7 @@ class HealthServer(Reports):
         now = time.monotonic()
         transports = {name: _describe(outcomes, now) for name, outcomes in self._outcomes.items()}
         report = {"version": REPORT_VERSION, "ports": self._ports, "transports": transports}
-        return json.dumps({**report, "applications": self._applications}).encode()
+        return json.dumps({**report, "applications": self._applications, "setup": self._setup}).encode()
 
 
 def _describe(outcomes: Outcomes, now: float) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 from meshnet.compat import with_old_keys
 from meshnet.core.model.errors import ToolError
+from meshnet.core.model.observed.sidecar_setup import SidecarSetup
 from meshnet.proxy.connection_log import ConnectionRecord, RecordWriter
 from meshnet.proxy.events.owners import Owners
 from meshnet.proxy.events.stream import EventStream
@@ -63,7 +64,8 @@ class Sidecar:
         ports = {listener.port for listener in self._listeners} | settings.udp_listener_ports
         health = open_health_socket(f"sidecar-{min(ports)}") if ports else None
         stack.enter_context(health or contextlib.nullcontext())
-        self._health = HealthServer(health, ports, {name: source.ledger.outcomes for name, source in sources.items()})
+        outcomes = {name: source.ledger.outcomes for name, source in sources.items()}
+        self._health = HealthServer(health, ports, outcomes, setup=_describe_setup(settings))
         drop_setup_capabilities(settings)
 
     async def start(self) -> asyncio.Task[None]:
@@ -121,6 +123,17 @@ class Sidecar:
 
 def all_ports(settings: Settings) -> frozenset[int]:
     return settings.listener_ports | settings.udp_listener_ports
+
+
+def _describe_setup(settings: Settings) -> SidecarSetup:
+    return SidecarSetup(
+        ports=tuple(sorted(settings.listener_ports)),
+        original_source=settings.original_source,
+        inbound_mark=settings.inbound_mark,
+        outbound_mark=settings.outbound_mark or 0,
+        source_addresses=(settings.passthrough4, settings.passthrough6),
+        connects_to_loopback=settings.connect_to == "loopback",
+    )
 
 
 def _open_events(writer: RecordWriter | None) -> EventStream:

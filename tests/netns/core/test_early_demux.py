@@ -50,7 +50,7 @@ def setting(site):
 def pretend(monkeypatch):
     """Make meshnet take the kernel for an affected one."""
     monkeypatch.setattr("meshnet.core.reconciler.session.linux_version", lambda: (6, 1))
-    monkeypatch.setattr("meshnet.api.verifier.linux_version", lambda: (6, 1))
+    monkeypatch.setattr("meshnet.api.verify_stages.probes.linux_version", lambda: (6, 1))
     monkeypatch.setattr(early_demux, "_has_fix", False)
 
 
@@ -110,7 +110,7 @@ def test_direct_datagrams_reach_a_backend_that_is_connected_to_the_proxy(site, f
     ("spec", "probe"), [(FRONT, BACKEND_PROBE), (REDIRECT, REDIRECT_PROBE), (GATEWAY, REDIRECT_PROBE)]
 )
 def test_verify_probes_the_clash(site, spec, probe, monkeypatch):
-    monkeypatch.setattr("meshnet.api.verifier.linux_version", lambda: (6, 1))
+    monkeypatch.setattr("meshnet.api.verify_stages.probes.linux_version", lambda: (6, 1))
     meshnet.apply(spec, **where(site))
     result = meshnet.verify(spec, **where(site))
     assert result.ok and [one.family for one in result.probes if one.name == probe] == [4, 6], result

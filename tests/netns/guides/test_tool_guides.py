@@ -380,6 +380,7 @@ def test_tutorial(reader):
 
         page.run("Delete the policy rule")
         page.run("Repair the pod")
+        page.run("Test packets prove only the rules")
         page.run("send a request from the client")
 
         press_ctrl_c(reader, proxy)

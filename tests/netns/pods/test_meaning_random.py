@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import given
 
-from meshnet.core.compiler.pipeline import resolve, translate
+from meshnet.api.verifier import Verifier
+from meshnet.core.compiler.pipeline import resolve
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
-from meshnet.probe.checks.replies import check_return_path
+from meshnet.probe.legs.leg import LegKind
 from meshnet.probe.verify import verify
 from tests.netns.rigging.pods import Scratch
 from tests.strategies import SLOW, specs
@@ -33,7 +34,10 @@ def failed_probes(spec: Spec, backend: str) -> list[str]:
             session.apply(spec)
             resolved_spec, families = resolve(spec, session.facts)
             report = verify(session.namespace, resolved_spec, families)
-            replies = check_return_path(session.namespace, translate([spec], session.facts), families)
+            replies = []
+            if spec.has_return_path:
+                probes = Verifier(session, spec, peer=None, progress=lambda *_: None).run().probes
+                replies = [probe for probe in probes if probe.leg == LegKind.RETURN_PATH]
     finally:
         scratch.clean()
     return [

@@ -120,7 +120,8 @@ def delete_route(rng, namespace, setup):
     for line in sh(namespace, f"{ip} rule show").splitlines():
         if "fwmark" in line:
             entries.append(("rule", "pref " + line.replace(":", "", 1)))
-            entries.append(("route", "local default dev lo table 133 proto 109"))
+            table = line.partition("lookup ")[2].split()[0]
+            entries.append(("route", f"local default dev lo table {table} proto 109"))
     kind, entry = rng.choice(entries)
     return script(namespace, f"{ip} {kind} del {entry}", f"{ip} {kind} add {entry}")
 

@@ -9,13 +9,17 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
+import yaml
 from click.testing import CliRunner
 
 import meshnet
 from meshnet.cli.commands.envoy import envoy
 from meshnet.core.kernel import links, netns
+from meshnet.core.model.flow import Flow
 from meshnet.lab.testbed.installed import envoy_binary
+from meshnet.probe.traffic.client import open_as_sender
 from tests.cni.runner import call
 from tests.netns.rigging.commands import MESHNET, as_user, meshnet_init
 from tests.netns.rigging.istio_mesh import DNSMASQ, resolves
@@ -29,6 +33,26 @@ INIT_BACKENDS = {
     "iptables-legacy": "--force-iptables-binary=legacy",
     "nftables": "--native-nftables",
 }
+HARMLESS_FLAGS = {
+    "-b": ["8080", "80,8080,9090"],
+    "-d": ["15090,15021,15020", "22"],
+    "-i": ["198.51.100.0/24,2001:db8:2::/64", "0.0.0.0/0,::/0"],
+    "-x": ["10.5.0.0/16", "169.254.169.254/32,fd00:5::/64"],
+    "-q": ["5432"],
+    "-o": ["25", "3306,9090"],
+    "-u": ["1337,1400"],
+    "-g": ["1337,1401"],
+    "-k": ["vm0"],
+    "-c": ["net1"],
+    "-e": ["15009"],
+    "-t": ["1234"],
+    "-r": ["140"],
+    "--drop-invalid": ["true"],
+    "--istio-outbound-owner-groups-exclude": ["2000"],
+}
+"""Flags of istio-iptables, with values that leave the pod's requests intercepted."""
+
+PLAIN_PROXY = Path(__file__).with_name("plain_proxy.py")
 APP_PORT = 8080
 SERVER_PORT = 443
 TCP = socket.SOCK_STREAM
@@ -51,14 +75,16 @@ class Setup:
     keeps_source: bool = True
     has_dns: bool = False
     has_udp: bool = False
+    flags: tuple = ()
 
     @classmethod
     def draw(cls, rng):
-        installer = rng.choice(["apply", "init", "cni"])
+        installer = rng.choice(["apply", "init", "init", "cni"])
         profile = rng.choice(["meshnet", "meshnet", "istio"])
         mode = rng.choice(["tproxy", "redirect"])
         is_istio = profile == "istio"
-        proxy = "envoy" if is_istio else rng.choice(["envoy", "embedded", "embedded"])
+        proxy = rng.choice(["envoy", "plain"] if is_istio else ["envoy", "plain", "embedded", "embedded"])
+        flags = [f"{flag}={rng.choice(values)}" for flag, values in HARMLESS_FLAGS.items() if rng.random() < 0.3]
         backends = ["iptables-nft", "iptables-legacy"] + ([] if is_istio else ["nftables"])
         return cls(
             installer,
@@ -70,6 +96,7 @@ class Setup:
             keeps_source=mode == "tproxy" or (not is_istio and rng.random() < 0.5),
             has_dns=rng.random() < 0.4,
             has_udp=proxy == "embedded" and installer != "init" and rng.random() < 0.6,
+            flags=tuple(flags) if installer == "init" else (),
         )
 
     def fields(self):
@@ -91,7 +118,7 @@ class Setup:
             arguments.append("--original-source")
         if self.has_dns:
             arguments += ["--redirect-dns", "--capture-all-dns"]
-        return arguments
+        return [*arguments, *self.flags]
 
 
 class RunningPod(contextlib.ExitStack):
@@ -106,6 +133,10 @@ class RunningPod(contextlib.ExitStack):
         self._folder = folder
         self._spec_file = folder / "pod.json"
         self._spec_file.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception"} | setup.fields()))
+        self.proxy_spec = folder / "proxy.json"
+        self._proxy_stack = self.enter_context(contextlib.ExitStack())
+        self._server_stack = self.enter_context(contextlib.ExitStack())
+        self._is_istio_tproxy = (setup.profile, setup.mode) == ("istio", "tproxy")
         self._kinds = (TCP, UDP) if setup.has_udp else (TCP,)
 
     def start(self):
@@ -115,10 +146,9 @@ class RunningPod(contextlib.ExitStack):
         for family in {4, 6}.difference(self.setup.families):
             run(self.pod.pod, "ip", f"-{family}", "address", "flush", "eth0", "scope", "global")
         self._install()
-        self._start_servers()
-        self._start_proxy()
-        if self.setup.has_dns:
-            self._start_dns()
+        self.start_servers()
+        self.start_proxy()
+        self._start_dns()
         wait_until(
             lambda: not self.wrong_requests(1), explain=lambda: (self.wrong_requests(1), self.log.read_text()[-900:])
         )
@@ -129,8 +159,10 @@ class RunningPod(contextlib.ExitStack):
         if setup.installer == "apply":
             meshnet.apply(self._spec_file, netns=self.pod.name, backend=setup.backend)
         elif setup.installer == "init":
-            result = meshnet_init(*setup.init_arguments(), prefix=("ip", "netns", "exec", self.pod.name))
+            init = partial(meshnet_init, *setup.init_arguments(), prefix=("ip", "netns", "exec", self.pod.name))
+            result = init()
             assert result.code == 0, result.err
+            self._spec_file.write_text(json.dumps(yaml.safe_load(init("--print-spec").out)))
         else:
             config = {"cniVersion": "1.1.0", "name": "net", "type": "meshnet-cni", "backend": setup.backend}
             config |= {"stateDir": str(self._folder / "state"), "logFile": str(self._folder / "cni.log")}
@@ -138,22 +170,51 @@ class RunningPod(contextlib.ExitStack):
             path = f"{netns.NETNS_DIRECTORIES[0]}/{self.pod.name}"
             call("ADD", "meshnet-cni", config, netns=path, node=self.pod.client)
 
-    def _start_proxy(self):
+    def stop_proxy(self):
+        self._proxy_stack.close()
+        wait_until(lambda: not run(self.pod.pod, "ss", "-Hltn", "sport = 15006"))
+
+    def start_proxy(self, *, uid=1337, has_capability=True, envoy_flags=(), edit_envoy=None, **changes):
+        """Start or restart the proxy. ``changes`` are merged into its copy of the spec."""
+        self.stop_proxy()
+        fields = json.loads(self._spec_file.read_text()) | {"profile": "meshnet"}
+        for section, values in (changes | {"sidecar": {"uids": [uid], "gids": [uid]}}).items():
+            fields[section] = fields.get(section, {}) | values
+        self.proxy_spec.write_text(json.dumps(fields))
+
+        user = as_user(uid, "--inh-caps=+net_admin", "--ambient-caps=+net_admin") if has_capability else as_user(uid)
+        as_root = ("setpriv",) if has_capability else ("setpriv", "--bounding-set=-net_admin,-net_raw")
+        if self._is_istio_tproxy:
+            user = (*as_root, f"--regid={uid}", "--clear-groups")
+        ready = "ready"
         if self.setup.proxy == "embedded":
-            self._start(self.pod.pod, (*MESHNET, "sidecar", self._spec_file, "--log", "-"), self.log, "ready")
-            return
-        config = CliRunner().invoke(envoy, [str(self._spec_file)], catch_exceptions=False).stdout
-        user = as_user(1337, "--inh-caps=+net_admin", "--ambient-caps=+net_admin")
-        if (self.setup.profile, self.setup.mode) == ("istio", "tproxy"):
-            user = ("setpriv", "--regid=1337", "--clear-groups")
-        argv = (*user, envoy_binary(), "--disable-hot-restart", "--concurrency", "1", "--config-yaml", config)
-        self._start(self.pod.pod, argv, self.log, "starting main dispatch loop")
+            argv = (*as_root, *MESHNET, "sidecar", self.proxy_spec, "--log", "-", "--max-connections", "50")
+        elif self.setup.proxy == "plain":
+            inbound = fields.get("inbound", {})
+            mark = fields.get("marks", {}).get("inbound", 1337) if inbound.get("originalSource", True) else ""
+            argv = (*user, sys.executable, "-IS", PLAIN_PROXY, inbound.get("mode", "tproxy"), str(mark))
+        else:
+            argv = (*user, *self._envoy_command(envoy_flags, edit_envoy))
+            ready = "starting main dispatch loop"
+        self.log.write_text("")
+        self.proxy = self._proxy_stack.enter_context(background(argv, namespace=self.pod.pod, log=self.log))
+        wait_until(lambda: ready in self.log.read_text() or self.proxy.poll() is not None)  # a fault may end it
+
+    def _envoy_command(self, flags, edit):
+        arguments = [str(self.proxy_spec), "-o", "json", "--max-connections", "50", *flags]  # the limit ends a loop
+        config = json.loads(CliRunner().invoke(envoy, arguments, catch_exceptions=False).stdout)
+        if edit:
+            edit(config)
+        return envoy_binary(), "--disable-hot-restart", "--concurrency", "1", "--config-yaml", json.dumps(config)
 
     def _start_dns(self):
         common = (*DNSMASQ, "--log-facility=-", "--bind-interfaces", "--cache-size=0")
         address = RESOLVER[self.setup.families[0]]
-        resolver = (*common, f"--listen-address={address}", "--host-record=open.test,203.0.113.9")
+        addresses = ",".join(RESOLVER[family] for family in self.setup.families)
+        resolver = (*common, f"--listen-address={addresses}", "--host-record=open.test,203.0.113.9")
         self._start(self.pod.client, resolver, self._folder / "resolver.log", "started")
+        if not self.setup.has_dns:
+            return
         agent = ("--listen-address=127.0.0.1,::1", "--port=15053", "--host-record=mesh.test,240.240.0.1")
         argv = (*as_user(1337), *common, *agent, f"--server={address}")
         self._start(self.pod.pod, argv, self._folder / "agent.log", "started")
@@ -162,13 +223,19 @@ class RunningPod(contextlib.ExitStack):
         process = self.enter_context(background(argv, namespace=namespace, log=log))
         wait_until(lambda: ready in log.read_text(), process=process, explain=lambda: log.read_text()[-900:])
 
-    def _start_servers(self):
-        selector = self.enter_context(selectors.DefaultSelector())
+    def start_servers(self, addresses=POD):
+        """Start or restart the remote server, and the application if it has ``addresses``."""
+        stack = self._server_stack
+        stack.close()
+        selector = stack.enter_context(selectors.DefaultSelector())
         for family in self.setup.families:
             for kind in self._kinds:
-                ends = {self.pod.pod: (POD[family], APP_PORT), self.pod.client: (ELSEWHERE[family], SERVER_PORT)}
+                ends = {self.pod.client: (ELSEWHERE[family], SERVER_PORT)}
+                if addresses:
+                    ends[self.pod.pod] = addresses[family], APP_PORT
                 for namespace, address in ends.items():
-                    server = self.enter_context(_open(namespace, family, kind))
+                    server = stack.enter_context(_open(namespace, family, kind))
+                    server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == TCP)
                     server.bind(address)
                     if kind == TCP:
                         server.listen(512)
@@ -178,8 +245,8 @@ class RunningPod(contextlib.ExitStack):
         stop = threading.Event()
         thread = threading.Thread(target=self._serve, args=(selector, stop))
         thread.start()
-        self.callback(thread.join)
-        self.callback(stop.set)
+        stack.callback(thread.join)
+        stack.callback(stop.set)
 
     def _serve(self, selector, stop):
         while not stop.is_set():
@@ -225,9 +292,30 @@ class RunningPod(contextlib.ExitStack):
                     )
         return requests
 
+    def _rare_requests(self):
+        """Return the same for a query that isn't captured, and for the proxy's call to its own pod."""
+        requests = {}
+        for family in self.setup.families:
+            requests[f"lookup over IPv{family}"] = partial(_look_up, self.pod.pod, family, UDP, "open.test"), True
+            requests[f"own pod over IPv{family}"] = partial(self._call_own_pod, family), True
+        return requests
+
+    def _call_own_pod(self, family, seconds):
+        sender = Flow(
+            "out", family, "tcp", 0, 0, port=0, interface="lo", uid=0 if self._is_istio_tproxy else 1337, gid=1337
+        )
+        with self.pod.pod.entered():
+            sock = open_as_sender(sender)
+        with sock:
+            sock.settimeout(seconds)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, CLIENT_MSS)
+            sock.connect((POD[family], APP_PORT))
+            sock.send(b"who")
+            return sock.recv(100) not in (b"", b"bypass")
+
     def wrong_requests(self, seconds):
         """Return what each request got that failed, bypassed the proxy or showed the wrong address."""
-        requests = self.requests()
+        requests = self.requests() | self._rare_requests()
         with ThreadPoolExecutor(len(requests)) as pool:
             futures = {name: pool.submit(ask, seconds) for name, (ask, _) in requests.items()}
         answers = {name: future.exception() or future.result() for name, future in futures.items()}

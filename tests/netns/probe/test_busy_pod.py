@@ -11,6 +11,8 @@ import pytest
 
 import meshnet
 from meshnet.core.kernel import links
+from meshnet.core.kernel.netfilter.tracing import read_rule_positions
+from meshnet.core.kernel.netlink.client import Netlink
 from tests.netns.rigging.pods import CLIENT, INET, POD, RESOLVER
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.snapshot import snapshot
@@ -105,7 +107,7 @@ def test_verify_beside_an_application_without_a_proxy(pod, mode):
     with application:
         result = meshnet.verify(desired, netns=pod.name)
     assert result.ok, str(result)
-    assert result.answer.startswith("traffic gets through once the proxy runs")
+    assert result.answer.startswith("the rules are right") and result.answer.endswith("no proxy is running")
 
 
 def test_verify_takes_no_datagrams_from_a_running_server(pod):
@@ -171,3 +173,17 @@ def test_peer_without_a_default_route_after_a_killed_run(pod, tmp_path, mode):
     result = meshnet.verify(file, **target)
     assert result.ok, str(result)
     assert snapshot(pod.pod) == before
+
+
+def test_rules_are_numbered_while_their_counters_change(pod, monkeypatch):
+    meshnet.apply(spec(SPEC), netns=pod.name, backend="iptables-nft")
+    receive_dump = Netlink._receive_dump
+
+    def receive_after_a_packet(netlink):
+        with udp_socket(pod.pod, 4) as sock:
+            sock.sendto(b"?", (CLIENT[4], 9))
+        return receive_dump(netlink)
+
+    monkeypatch.setattr(Netlink, "_receive_dump", receive_after_a_packet)
+    with pod.pod.entered():
+        assert len(read_rule_positions(4)) > 20

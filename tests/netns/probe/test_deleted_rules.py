@@ -32,6 +32,7 @@ UNNOTICEABLE = {
     "mangle.out.early.leaving": "likewise",
     "mangle.in.clash.forgotten": "it matches only after conntrack has lost a connection",
     "mangle.in.tproxy.reply": "the rule for older connections also passes replies, after their SYN",
+    "mangle.in.guard.from-localhost": "the kernel drops such a packet too, unless route_localnet is set",
     "mangle.in.clash.proxy": "on nftables, a socket in TIME-WAIT doesn't lead to its chain",
     "nat.out.validation.uid-1337": "in IPv6 REDIRECT mode, the rule for the proxy's own pod redirects ::6 too",
     "nat.out.validation.gid-1337": "likewise",

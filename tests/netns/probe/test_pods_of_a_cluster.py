@@ -51,7 +51,7 @@ def test_only_the_manifest_knows_a_setting_whose_rule_is_gone(istio_pod, tmp_pat
     manifest.write_text(json.dumps(MANIFEST))
     healthy = command("verify", "--pod", str(manifest), "--netns", istio_pod.name)
     assert healthy.code == 0 and healthy.out.startswith(
-        "ok: traffic gets through, and the rules let the application see 127.0.0.6 or ::6 instead of its client\n"
+        "ok: the rules are right, and let the application see 127.0.0.6 or ::6 instead of its client\n"
     )
     assert not meshnet.diff(pod=manifest, netns=istio_pod.name)
     sh(istio_pod.pod, LOSE_EXCLUSION)

@@ -4,15 +4,18 @@ import itertools
 import random
 import re
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
 import meshnet
 from tests.netns.probe.pod_faults import draw_fault, nothing, script
-from tests.netns.probe.running_pods import RunningPod, Setup
+from tests.netns.probe.program_faults import draw_program_fault
+from tests.netns.probe.running_pods import APP_PORT, RunningPod, Setup
 from tests.netns.rigging.commands import meshnet as command
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.snapshot import snapshot
+from tests.seed import SEED
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("envoy", "dnsmasq")]
@@ -22,21 +25,32 @@ SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in ran
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_probe_fails_whenever_a_request_does(pod, tmp_path, seed):
-    rng = random.Random(seed)
+def test_verify_agrees_with_real_requests(pod, tmp_path, seed):
+    rng = random.Random(f"{SEED}/{seed}")
     setup = Setup.draw(rng)
     mistakes = []
     with RunningPod(pod, setup, tmp_path) as running:
         running.start()
         for index in range(DRAWS_PER_POD):
-            with draw_fault(rng, running) if index else nothing() as fault:
-                result = meshnet.verify(netns=pod.name)
-                probes_pass = all(probe.ok for probe in result.probes)
-                wrong = running.wrong_requests(10 if probes_pass else 0.5)
-            print(f"draw: requests {'fail' if wrong else 'pass'}, probes {'pass' if probes_pass else 'fail'}: {fault}")
+            draw = rng.choice([draw_fault, draw_program_fault]) if index else nothing
+            with draw(rng, running) as fault:
+                # This runs all stages of the plain form first, so that form passes whenever this one does.
+                result = meshnet.verify(netns=pod.name, connect=APP_PORT)
+                # Rules for rare cases can be missing without harm to these requests.
+                has_losses = bool(result.rules_missing or result.routes_missing)
+                passes = replace(result, rules_missing=(), routes_missing=()).ok
+                wrong = running.wrong_requests(10 if passes else 1)
+                if wrong:
+                    agrees = not passes
+                else:
+                    is_complete = result.answer.startswith("traffic gets through") and not result.has_untested_legs
+                    agrees = (has_losses and draw is draw_fault) or is_complete
+            print(f"draw: {'agrees' if agrees else 'DISAGREES'}, requests {'fail' if wrong else 'pass'}: {fault}")
             print(f"  {result.answer}")
-            if (wrong and probes_pass) or (fault == "nothing" and (not result or result.has_untested_legs)):
+            if not agrees:
                 mistakes.append(f"{fault}: {wrong}\n{result.text(verbose=False)}")
+            if wrong and draw is draw_fault:
+                running.start_proxy()  # its stuck connections would count against the next draw
     assert not mistakes, "\n".join([str(setup), *mistakes])
 
 
@@ -72,7 +86,7 @@ def test_real_connections_are_undisturbed(pod, tmp_path, setup, count):
         while sent < count:
             verified = pool.submit(command, "verify", "--netns", pod.name)
             sent += sum(pool.map(send_until, [verified] * 3))
-            assert verified.result().code == 0, verified.result().out
+            assert verified.result().code == 0, verified.result().out + verified.result().err
             print(f"verified beside {sent} connections")
         assert running.served == served + sent
         wait_until(lambda: proxy_count(running) >= logged + sent)
@@ -85,7 +99,7 @@ def test_no_datagram_reaches_a_program_and_nothing_stays(pod, tmp_path, mode):
         running.start()
         before = running.served, snapshot(pod.pod)
         result = meshnet.verify(netns=pod.name)
-        assert result.answer == "traffic gets through, and the rules let the application see the client's address"
+        assert result.answer == "the rules are right, and let the application see the client's address"
         legs = {(probe.leg, probe.flow.transport, probe.family) for probe in result.probes}
         names = ["client to proxy", "proxy to application", "application to proxy", "proxy to server"]
         assert legs >= set(itertools.product([*names, "application to DNS proxy"], ["tcp", "udp"], [4, 6]))

@@ -89,12 +89,10 @@ def test_return_path_is_checked_beside_a_running_proxy(host):
         assert failures(spec, host) == {}
         sh(host, "while ip rule del from 127.0.0.0/8; do :; done; ip -6 rule del fwmark 0x539/0xfff")
         lost = set(failures(spec, host))
-    legs = {(f"proxy to backend: {transport} port 19109", 6) for transport in ("TCP", "UDP")}
-    assert legs < lost
     assert {name for name, family in lost if family == 4} == {
         f"return path: proxy to loopback, over {transport}" for transport in ("TCP", "UDP")
     }
-    assert len(lost) == 2 + 6 + len(legs)
+    assert len(lost) == 2 + 6
 
 
 @pytest.mark.slow
@@ -102,7 +100,10 @@ def test_source_nat_before_the_return_path_is_noticed(host):
     host, _ = host
     spec = applied(host, "front-proxy", "iptables-nft")
     sh(host, "iptables-nft -t nat -I POSTROUTING ! -o lo -j MASQUERADE")
-    assert set(failures(spec, host).values()) >= {"the server sees 198.18.109.1", "the server sees 10.0.1.2"}
+    problems = {probe.problem for probe in meshnet.verify(spec, netns=host.ref.text).probes}
+    assert problems >= {
+        f"the SYN gets the source {address} from a NAT rule" for address in ("198.18.109.1", "10.0.1.2")
+    }
 
 
 @pytest.mark.slow
@@ -112,7 +113,7 @@ def test_backend_without_its_route(host, macs):
     spec = applied(host, {"routing": {"replyVia": ["fd00:1::1"], "replyPorts": [8080], "replyMacs": macs}})
     assert failures(spec, host) == {}
     sh(host, "ip -6 route flush table 134")
-    assert set(failures(spec, host).values()) == {"no route"}
+    assert set(failures(spec, host).values()) == {"lost-reply"}
 
 
 @pytest.mark.slow
@@ -252,9 +253,9 @@ def test_masquerade_on_a_real_interface_is_noticed(host, example):
     with lan.entered(), socket.socket(type=socket.SOCK_DGRAM) as neighbour:
         neighbour.bind(("", 80))
         assert failures(spec, host) == {
-            (f"return path: proxy via lan0, over {transport}", family): f"the server sees {address}"
+            (f"return path: proxy via lan0, over {transport}", family): "wrong-source"
             for transport in ("TCP", "UDP")
-            for family, address in ((4, "10.0.1.2"), (6, "fd00:1::2"))
+            for family in (4, 6)
         }
         assert failures(applied(host, example, "nftables"), host) == {}
         with pytest.raises(BlockingIOError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, kernel_error
@@ -53,10 +53,24 @@ def add_rule(family: Family, table: int, source: int, destination: int, selector
     _create(NEW_RULE, _encode_rule(family, table, source, destination, PRIORITY) + selector)
 
 
-@contextmanager
-def first_rule(family: Family, table: int, source: int, destination: int, selector: bytes) -> Iterator[None]:
+def first_rule(
+    family: Family, table: int, source: int, destination: int, selector: bytes
+) -> AbstractContextManager[None]:
     """Keep a rule as ``add_rule`` makes it, but before those of other programs."""
-    body = _encode_rule(family, table, source, destination, priority=0) + selector
+    return _temporary_rule(_encode_rule(family, table, source, destination, priority=0) + selector)
+
+
+def first_rule_for_mark(family: Family, table: int, mark: int) -> AbstractContextManager[None]:
+    """Keep a rule that uses ``table`` for packets with exactly this mark, before those of other programs."""
+    return _temporary_rule(
+        struct.pack("=B6xB4x", PROTOCOL_FAMILY[family], rtnetlink.FR_ACT_TO_TBL)
+        + attribute(rtnetlink.FRA_FWMARK, struct.pack("=I", mark))
+        + _lookup(table, priority=0)
+    )
+
+
+@contextmanager
+def _temporary_rule(body: bytes) -> Iterator[None]:
     _create(NEW_RULE, body)
     try:
         yield
@@ -71,7 +85,13 @@ def _encode_rule(family: Family, table: int, source: int, destination: int, prio
         struct.pack("=BBB4xB4x", PROTOCOL_FAMILY[family], bits, bits, rtnetlink.FR_ACT_TO_TBL)
         + attribute(rtnetlink.FRA_SRC, source.to_bytes(bits // 8))
         + attribute(rtnetlink.FRA_DST, destination.to_bytes(bits // 8))
-        + attribute(rtnetlink.FRA_TABLE, struct.pack("=I", table))
+        + _lookup(table, priority)
+    )
+
+
+def _lookup(table: int, priority: int) -> bytes:
+    return (
+        attribute(rtnetlink.FRA_TABLE, struct.pack("=I", table))
         + attribute(rtnetlink.FRA_PRIORITY, struct.pack("=I", priority))
         + attribute(rtnetlink.FRA_PROTOCOL, bytes([PROTOCOL]))
     )

@@ -1,0 +1,1 @@
+"""The stages of ``verify``, which ``api/verifier.py`` lists. Each takes a ``Target``, and returns what it found."""

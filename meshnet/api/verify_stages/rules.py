@@ -1,0 +1,52 @@
+"""The stage "rules": the kernel's rules and routes are the spec's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from meshnet.api.verify_stages.target import CannotRun, Target
+from meshnet.core.model.errors import StoreError
+from meshnet.core.model.rule_id import find_rule_ids
+from meshnet.host import store
+from meshnet.host.losses import Losses, find_losses, is_written_by_istio
+from meshnet.probe.results import Verification, noting
+
+DRIFTED = "the namespace does not match the spec; run `meshnet diff` for details"
+NO_CLASH_RULES = "the rules against the port clash are missing, so some clients behind a NAT hang; run `meshnet apply`"
+NO_SEAL = "the rules have no kill switch, like those of 0.3.0, so packets can leak; run `meshnet apply`"
+
+
+def check_rules(target: Target) -> Verification:
+    """Return the rules and routes that the kernel has lost."""
+    if target.drift is None:
+        raise CannotRun("the rules can't be read")
+    if not target.drift:
+        return Verification()
+    is_istios = is_written_by_istio(target.session.installed_plan())
+    if is_istios or target.has_foreign_rules:
+        reason = f"{'Istio' if is_istios else 'another program'} wrote these rules"
+        raise CannotRun(reason, noting(f"{reason}, so only the probes judge them"))
+    losses = _find_losses(target)
+    return Verification(
+        rules_missing=tuple(rule_id for rule_id in losses.rule_ids if target.serves_spec(rule_id)),
+        routes_missing=losses.routes,
+        notices=(DRIFTED, *_absent_groups(target, target.drift)),
+    )
+
+
+def _find_losses(target: Target) -> Losses:
+    try:
+        stored = store.read_store(target.namespace)
+    except StoreError:  # already reported
+        return Losses()
+    return find_losses(target.session, target.specs, stored)
+
+
+def _absent_groups(target: Target, drift: tuple[str, ...]) -> Iterator[str]:
+    """Name the groups of rules that an earlier release didn't write, or that this kernel can't load."""
+    drifted_ids = find_rule_ids("\n".join(drift))
+    if not target.has_clash_rules and any(rule_id.is_clash for rule_id in drifted_ids):
+        yield NO_CLASH_RULES
+    has_seal = any(rule_id.is_seal for rule_id in target.installed_ids)
+    if target.installed_ids and not has_seal and any(rule_id.is_seal for rule_id in drifted_ids):
+        yield NO_SEAL

@@ -1,0 +1,61 @@
+"""A made-up client: a real socket in a temporary namespace, whose packets arrive on the pod's real interface.
+
+The pod routes its replies as it would for any client, so they meet the real routes, rp_filter and firewall. Only after
+the last OUTPUT rule does a mark turn them to the temporary link.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from meshnet.core.kernel import links
+from meshnet.core.kernel.netlink import flow_routes
+from meshnet.core.model.cidr import LOOPBACK, format_address
+from meshnet.core.model.flow import Flow
+from meshnet.probe.cases.flows import MAIN_LINK
+from meshnet.probe.legs.checkpoints import LAST_PRIORITY
+from meshnet.probe.listen import make_transparent
+from meshnet.probe.traffic import sink
+from meshnet.probe.traffic.connections import open_socket
+from meshnet.probe.traffic.network import ProbeTestbed
+
+REPLY_MARK = 0x6D000000
+
+
+def attach_client(testbed: ProbeTestbed, flow: Flow) -> None:
+    """Give the testbed's temporary peer a flow's source address, and a way to its interface."""
+    link = testbed.layout.main
+    if flow.interface == link.interface:
+        return
+    links.pass_on_ingress(testbed.pod, link.interface, flow.interface)
+    links.bring_up(testbed.peer, "lo")
+    links.add_local_route(testbed.peer, format_address(flow.family, flow.source))
+    pod_address = format_address(flow.family, flow.destination)
+    links.add_route(testbed.peer, pod_address, via=link.format_address(flow.family, "pod"))
+
+
+@contextmanager
+def client_socket(testbed: ProbeTestbed, flow: Flow) -> Iterator[socket.socket]:
+    """Yield a bound socket for an attached client, and reset its connection afterwards. Call this in the pod."""
+    port = testbed.reserve(flow, testbed.client_ports())
+    with ExitStack() as stack:
+        stack.enter_context(flow_routes.first_rule_for_mark(flow.family, flow_routes.TABLES[MAIN_LINK], REPLY_MARK))
+        stack.enter_context(sink.probe_table(flow.family, _reply_rules(flow, port)))
+        sock = open_socket(testbed.peer, flow.family, stack)
+        make_transparent(sock, flow.family)
+        sock.bind((format_address(flow.family, flow.source), port))
+        yield sock
+
+
+def _reply_rules(flow: Flow, port: int) -> str:
+    ip = "ip" if flow.family == 4 else "ip6"
+    client = f"{format_address(flow.family, flow.source)} . {port}"
+    timeout = f"flags timeout; timeout {sink.LIFETIME_SECONDS}s"
+    # Towards localhost, the proxy may use the client's port too. Those replies are the proxy's.
+    replies = f"{ip} saddr != {LOOPBACK[flow.family]} {ip} daddr . tcp dport @client"
+    return f"""
+        set client {{ type ipv{flow.family}_addr . inet_service; {timeout}; elements = {{ {client} }}; }}
+        chain output {{ type route hook output priority {LAST_PRIORITY}; {replies} meta mark set {REPLY_MARK}; }}
+    """
