@@ -287,7 +287,8 @@ class Exchange:
             raise Loss(turn, f"has the mark {end.mark:#x} and is routed to this host, instead of back to the {client}")
         if end.is_leaving:
             self._check_exit(turn, end)
-        if self._leg.reply_route and (fate := find_wrong_turn(self._flow, self._leg.reply_route, end.mark)):
+        route = self._leg.reply_route
+        if route and route.gateway and (fate := find_wrong_turn(self._flow, route, end.mark)):
             raise Loss(turn, fate)
         if _ends(end.segment) != _ends(_reversed(self._opening)):
             source, destination = (_endpoint(self._flow.family, *pair) for pair in _ends(end.segment))

@@ -176,15 +176,8 @@ class _Chooser:
         return sample(sorted(ports), MAX_LISTENERS)
 
     def _request(self, client: int, transport: Transport, number: int) -> Flow:
-        return Flow(
-            "in",
-            self._family,
-            transport,
-            client,
-            self._attachment.address,
-            port=number,
-            interface=self._attachment.interface,
-        )
+        link = self._attachment
+        return Flow("in", self._family, transport, client, link.address, port=number, interface=link.interface)
 
     def _is_intercepted(self, flow: Flow) -> bool:
         predicted = self._predict(flow)

@@ -153,4 +153,6 @@ def _as_client(family: Family, client: int, server: int, interface: str) -> Flow
 
 
 def _arriving_leg(flow: Flow, route: ReplyRoute, spec_field: str, title: str) -> Leg:
-    return Leg(LegKind.CLIENT_TO_APPLICATION, flow, Prediction("direct", spec_field), reply_route=route, title=title)
+    predicted = Prediction("direct", spec_field)
+    exits = (route.interface,) if route.interface else ()
+    return Leg(LegKind.CLIENT_TO_APPLICATION, flow, predicted, exits=exits, reply_route=route, title=title)

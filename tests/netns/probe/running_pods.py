@@ -178,6 +178,8 @@ class RunningPod(contextlib.ExitStack):
         """Start or restart the proxy. ``changes`` are merged into its copy of the spec."""
         self.stop_proxy()
         fields = json.loads(self._spec_file.read_text()) | {"profile": "meshnet"}
+        for key in ("cidrs", "excludeCidrs"):  # only the istio profile takes those of a family that the pod lacks
+            fields.get("outbound", {}).pop(key, None)
         for section, values in (changes | {"sidecar": {"uids": [uid], "gids": [uid]}}).items():
             fields[section] = fields.get(section, {}) | values
         self.proxy_spec.write_text(json.dumps(fields))
