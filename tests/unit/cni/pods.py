@@ -9,6 +9,7 @@ from meshnet.cni.protocol import UNKNOWN_CONTAINER
 from meshnet.core.kernel.netns import NamespaceRef
 from meshnet.core.model.errors import CniError, MeshnetError
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import ChangeSet, Receipt
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 class FakeSession:
     backend, reason, lock_warning = "iptables-nft", "asked for", ""
     facts = Facts()
+    notices = (Notice("a notice"),)
 
     def __init__(self, pod: FakePod) -> None:
         self._pod = pod
@@ -28,6 +30,9 @@ class FakeSession:
     def changes(self, spec: Spec) -> ChangeSet:
         missing = () if self._pod.rules == [spec.name] else (f"+ rules of {spec.name}",)
         return ChangeSet((), (*missing, *self._pod.drift))
+
+    def warn_about_sysctls(self, spec: Spec) -> None:
+        pass
 
     def apply(self, spec: Spec) -> Receipt:
         if self._pod.error is not None:

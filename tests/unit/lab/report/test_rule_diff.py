@@ -36,7 +36,7 @@ def test_fix_for_the_hidden_source_adds_connmark():
 
 def test_routes_sysctls_and_the_backend_count_too():
     assert any(line.startswith("+ ip rule add fwmark") for line in changes("front-proxy"))
-    assert "- sysctl net/ipv4/conf/all/src_valid_mark=1" in changes("strict-sysctls")
+    assert "- sysctl net/bridge/bridge-nf-call-iptables=1" in changes("gateway-bridge")
     assert all(line.startswith(("+ on the backend: ", "- on the backend: ")) for line in changes("vps"))
     assert any("--restore-mark" in line and line[0] == "+" for line in changes("connmark-no-restore"))
 
