@@ -6,6 +6,10 @@ from dataclasses import dataclass
 
 from meshnet.core.model.errors import SpecError, UsageError
 from meshnet.core.model.host_spec import AnySpec, HostSpec
+from meshnet.core.spec.decode import Decoder
+from meshnet.core.spec.fields import KIND, SPEC
+from meshnet.core.spec.host_defaults import with_host_defaults
+from meshnet.core.spec.load import with_header
 from meshnet.core.spec.nodes import ListNode, Mapping, Node
 from meshnet.core.spec.problem import Problem, to_spec_error
 from meshnet.core.spec.tree import parse_tree
@@ -32,7 +36,7 @@ class SpecEntry:
     def _read(self, scenario_file: str) -> AnySpec:
         node = self.node
         if isinstance(node, Mapping):
-            return decode_spec_fields(node, scenario_file)
+            return _decode_fields(node, scenario_file)
         if isinstance(node, ListNode):
             raise self._error(scenario_file, "expected a mapping, got a list", "use a spec's fields, or its file")
         if node.is_null:
@@ -44,3 +48,15 @@ class SpecEntry:
 
     def _error(self, scenario_file: str, message: str, hint: str) -> SpecError:
         return to_spec_error(scenario_file, [Problem(self.node.line, "spec", message, hint)])
+
+
+def _decode_fields(fields: Mapping, scenario_file: str) -> AnySpec:
+    """Return a pasted spec. Without ``apiVersion``, a pod's fields may conflict, as released scenarios' could."""
+    try:
+        return decode_spec_fields(fields, scenario_file)
+    except SpecError:
+        decoder = Decoder(scenario_file)
+        unchecked = decoder.decode_kind(SPEC, with_header(fields), KIND, KIND)
+        if fields.get("apiVersion") or decoder.problems:
+            raise
+    return with_host_defaults(unchecked, decoder.key_lines.keys())

@@ -73,6 +73,11 @@ def test_a_mistake_gets_the_same_error_everywhere(mistake, run_cli, run_init):
         assert list(caught.value.problems) == [problem.replace("pod.yaml:3", "web.yaml:5")]
 
 
+def test_a_released_scenario_with_conflicting_fields_still_opens():
+    (variant,) = parse_scenario(f"{STEPS}spec: {{inbound: {{connectTo: loopback}}}}", "web.yaml").variants
+    assert (variant.spec.inbound.connect_to, variant.spec.inbound.ports) == ("loopback", "*")
+
+
 @pytest.mark.parametrize("flag", ["-b=80", "--profile=meshnet", "--dual-stack"])
 def test_flags_for_rules_are_refused_beside_a_spec(flag, run_cli, run_init):
     for code, _, err in (
