@@ -52,6 +52,7 @@ class Leg:
     ``proxy_ports``: those of the listener that must intercept it, or None if it must not be intercepted.
     ``exits``: the interfaces by which its packets may leave. If there are none, any will do.
     ``needs_route``: it uses a temporary interface, so the namespace's own routes don't lead there.
+    ``may_hide_client``: NAT may change its source, because the spec doesn't pass that on to the application.
     ``tests_only_source``: it ends with its first packet, and fails only if NAT changes the source.
     """
 
@@ -65,6 +66,7 @@ class Leg:
     tests_only_source: bool = False
     reply_route: ReplyRoute | None = None
     title: str = ""
+    may_hide_client: bool = False
 
     @property
     def has_local_client(self) -> bool:
@@ -77,6 +79,8 @@ class Leg:
     @property
     def keeps_source(self) -> bool:
         """Whether the server must see the client's address. Source NAT is normal for what local programs send."""
+        if self.may_hide_client:
+            return False
         return self.flow.direction == "in" or self.flow.transparent or self.kind is LegKind.PROXY_TO_APPLICATION
 
     @property

@@ -279,6 +279,7 @@ class _Chooser:
             exits,
             excuse=self._excuse(kind, flow),
             needs_route=attachment.is_temporary,
+            may_hide_client=kind is LegKind.CLIENT_TO_PROXY and not self._spec.inbound.original_source,
         )
 
     def _excuse(self, kind: LegKind, flow: Flow) -> Excuse:

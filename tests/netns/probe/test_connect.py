@@ -109,6 +109,12 @@ def test_the_command_reports_each_port(pod, start):
     assert [stage["status"] for stage in report["stages"]] == ["passed", "passed", "passed", "failed"]
 
 
+def test_nat_may_hide_a_client_that_the_spec_does_not_keep(pod, start):
+    running = start(HIDDEN)
+    sh(pod.pod, f"iptables -t nat -I INPUT -j SNAT --to-source {POD[4]}")
+    assert not running.wrong_requests(10) and connect(pod).status == "passed"
+
+
 def test_nothing_stands_in(pod, start):
     running = start(HIDDEN)
     running.start_servers(LOOPBACK)
