@@ -86,10 +86,13 @@ def mark_for(family: Family, route: Route) -> int:
 def add_proxy_rule(netlink: Netlink, family: Family, route: Route, mark: int) -> None:
     """Send the proxy's sockets with this mark to the route's table, before any other rule. Raises OSError."""
     marked = (rule for rule in _own_rules(family) if rule.mark and rule.mark.number == mark)
-    overtaken = [rule for rule in marked if rule.outgoing == route.device]
+    earlier = [rule for rule in marked if rule.outgoing == route.device]
     selector = text_attribute(rt.FRA_OIFNAME, route.device) + _number(rt.FRA_FWMARK, mark)
-    if _add_rule(netlink, family, route.table, PROXY_ID, selector + _number(rt.FRA_FWMASK, MARK_MASK)):
-        apply_changes(RoutingChange("del", rule) for rule in overtaken)
+    selector += _number(rt.FRA_FWMASK, MARK_MASK)
+    # A closed socket's last ACK is routed as root's, and IPv6 would let it leave by another interface than its own.
+    for uid in (PROXY_ID, 0) if family == 6 else (PROXY_ID,):
+        if _add_rule(netlink, family, route.table, uid, selector):
+            apply_changes(RoutingChange("del", rule) for rule in earlier if rule.uids == (uid, uid))
 
 
 def add_reverse_rule(netlink: Netlink, table: int, source: int) -> None:
