@@ -1,7 +1,7 @@
 """A router's policy of 100 rules for 250 devices on five VLANs, against the policy of its last rule alone.
 
 The client is none of the devices, so its connections pass every rule before meshnet's proxy relays them through SOCKS.
-Both routers run at once and take turns, with one connection at a time. The client and the proxy each have a CPU.
+Both routers run at once and take turns, with one connection at a time. All processes share one CPU.
 """
 
 from __future__ import annotations
@@ -84,18 +84,19 @@ def _apply_seconds(spec: Path, backend: str) -> float:
 def _relative_rates(load_binary: str, text: str, backend: str, turns: int) -> tuple[float, float]:
     """Return the policy's share of one rule's connection rate, to a name and to an address."""
     with contextlib.ExitStack() as stack:
+        cpus = os.sched_getaffinity(0)
+        stack.callback(os.sched_setaffinity, 0, cpus)
+        os.sched_setaffinity(0, {min(cpus)})  # the proxies and the servers inherit it
         options = ("--backend", backend, "--workers", "1")
         one, many = (
             stack.enter_context(_upstream.gateway(load_binary, "up", SINK_PORT, 1, *options, spec_text=spec))
             for spec in (policy(1), text)
         )
-        for pid in (*one.pids, *many.pids):
-            os.sched_setaffinity(pid, {max(os.sched_getaffinity(0))})
 
         def rate(site: _upstream.Site, address: str) -> float:
             """Return the rate that the median connection stands for, which other load on the machine hardly changes."""
             argv = load_binary, "connect", address, ECHO_PORT, TURN_SECONDS
-            _, microseconds = run_load(site.client, *argv, prepare=pin_client)
+            _, microseconds, *_ = run_load(site.client, *argv, prepare=pin_client)
             return 1e6 / microseconds
 
         by_name = [rate(many, many.address) / rate(one, one.address) for _ in range(turns)]

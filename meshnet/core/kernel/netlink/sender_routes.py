@@ -90,7 +90,8 @@ def add_proxy_rule(netlink: Netlink, family: Family, route: Route, mark: int) ->
     selector = text_attribute(rt.FRA_OIFNAME, route.device) + _number(rt.FRA_FWMARK, mark)
     selector += _number(rt.FRA_FWMASK, MARK_MASK)
     # A closed socket's last ACK is routed as root's, and IPv6 would let it leave by another interface than its own.
-    for uid in (PROXY_ID, 0) if family == 6 else (PROXY_ID,):
+    uids = (PROXY_ID, 0) if family == 6 else (PROXY_ID,)
+    for uid in uids:
         if _add_rule(netlink, family, route.table, uid, selector):
             apply_changes(RoutingChange("del", rule) for rule in earlier if rule.uids == (uid, uid))
 
