@@ -130,6 +130,10 @@ class _Player:
             make_judge = partial(Judge, self._round.specs)
             await self._try(make_judge, first, attempts[:middle], TEST_PORTS)
             self._site.configure(second.vpn_commands())
+            if second.is_vpn_up and second.neighbour.name == "wg-quick" and self._round.backend != "nftables":
+                # Its rule against spoofing stopped nothing while the VPN was down, so only `status` can name it.
+                await self._site.meshnet("status", check=False)
+                self._site.configure(second.advised_commands(" ".join(self._site.output.split())))
             await self._try(make_judge, second, attempts[middle:], TEST_PORTS)
         self._result.output = self._site.output
         if "Traceback" in self._result.output:
