@@ -85,7 +85,9 @@ def has_own_pod_only_traffic(spec: Spec) -> bool:
     inbound = spec.inbound
     if not inbound.redirects_own_pod_like_istio:
         return False
-    only_agent_ports = all(ports.is_single and ports.first in SIDECAR_AGENT_PORTS for ports in inbound.exclude_ports)
+    # A spec that is recovered from nftables has 15020 and 15021 as one range.
+    excluded = (number for ports in inbound.exclude_ports for number in range(ports.first, ports.last + 1))
+    only_agent_ports = all(number in SIDECAR_AGENT_PORTS for number in excluded)
     return inbound.ports != "*" or bool(inbound.exclude_sources) or not only_agent_ports
 
 

@@ -253,3 +253,12 @@ def test_a_front_proxy_that_is_named_gets_the_return_path_to_itself():
 def test_two_interceptions_are_refused():
     with pytest.raises(SpecError, match="only one Interception"):
         compiled(specs.spec("name: a"), specs.spec("name: b"))
+
+
+def test_a_range_of_the_agents_ports_needs_no_more_rules_than_a_list():
+    inbound = "inbound: {mode: redirect, originalSource: false, validationPort: 15002, excludePorts: [%s, 15090]}"
+    as_list, as_range, wider = (
+        ids(program(inbound % ports, IPV4), "nat", "MESHNET_OUT")
+        for ports in ("15020, 15021", "15020-15021", "15020-15022")
+    )
+    assert as_list == as_range != wider
