@@ -80,6 +80,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     for module in (inspection, probes):
         monkeypatch.setattr(module, "require_capabilities", lambda *_: None)
         monkeypatch.setattr(module, "open_namespace", fake.open)
+    monkeypatch.setattr("meshnet.probe.pod_ids.open_owner", lambda _: None)
     monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)
     fake.tables = fake_tables(monkeypatch)
     monkeypatch.setattr(observing, "read_network_config", lambda _: host())
