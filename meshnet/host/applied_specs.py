@@ -63,6 +63,8 @@ SHARED_PASSES = (
     "late",
 )
 SHARED_STEPS = (("guard", "mid-stream"), ("translation", "keep"))
+CONNTRACK_ONLY = frozenset(("nat.out.entry", "nat.out.translation.keep"))
+"""These rules only turn conntrack on. A first change that was killed may have left them."""
 
 SAVED_IPSET = (
     "a long list is in an ipset, so a file from `iptables-save` won't load at boot. "
@@ -228,6 +230,8 @@ class Update(Transaction):
 
     def _unaccounted(self, installed: Plan, plan: Plan) -> StoreError | None:
         """Return an error if the change would delete rules that neither the store nor the request accounts for."""
+        if rule_ids(installed) <= CONNTRACK_ONLY:
+            return None
         strangers = rule_ids(installed) - self.before.rule_ids
         names = host_names(strangers)
         requested = {self._gone, *(spec.name for spec in self.new if isinstance(spec, HostSpec))}

@@ -17,7 +17,6 @@ from meshnet.core.model.errors import SpecError
 from meshnet.core.model.value import replace
 from meshnet.core.render import nftables
 from meshnet.core.rules.extensions.owner import Owner
-from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.packet import Packet
 from meshnet.simulate.search.same_packets import Side, compare
 from meshnet.simulate.world import SimulatedKernel, compile_matches
@@ -129,7 +128,7 @@ def test_packets_are_dropped_without_a_tproxy_listener() -> None:
     pod_host = host_for(program)
     nft_rules = render_nftables(program, 4)
     (position,) = (
-        indexes for indexes in rule_indexes(nft_rules) if isinstance(_rule(nft_rules, indexes).target, Tproxy)
+        indexes for indexes in rule_indexes(nft_rules) if _rule(nft_rules, indexes).id == "mangle.in.tproxy.capture"
     )
     next_position = (*position[:2], position[2] + 1)
     assert _rule(nft_rules, next_position).comment.endswith(".no-listener")

@@ -32,7 +32,13 @@ PODS = [
 ]
 
 
-SOLE_HOLDERS = ("nat.in.tunnel", "nat.out.capture.cidr", "mangle.in.guard.invalid", "mangle.self.own-pod.")
+SOLE_HOLDERS = (
+    "mangle.in.tproxy.mid-stream",
+    "nat.in.tunnel",
+    "nat.out.capture.cidr",
+    "mangle.in.guard.invalid",
+    "mangle.self.own-pod.",
+)
 
 
 def installed(desired, backend="iptables-nft"):
