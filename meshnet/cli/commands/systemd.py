@@ -28,6 +28,7 @@ from meshnet.core.reconciler.session import BackendOption
 from meshnet.host.backlog import as_reload
 from meshnet.host.locks import has_supervisor
 from meshnet.host.user_files import as_spec
+from meshnet.service.outdated import OnLocked
 from meshnet.service.sandboxing import SANDBOXING
 from meshnet.service.supervisor.services import prepare_process
 from meshnet.service.supervisor.single_spec import MAX_ATTEMPTS as MAX_ATTEMPTS
@@ -291,8 +292,8 @@ def _run(
 ) -> int:
     apply = partial(apply_with_warnings, follows_restarts=True)
 
-    def change(spec: AnySpec) -> None:
-        changes = apply_with_cgroups(spec, backend, apply)
+    def change(spec: AnySpec, on_locked: OnLocked = lambda: None) -> None:
+        changes = apply_with_cgroups(spec, backend, apply, on_locked)
         print_outcome(changes, output_format, f"applied {spec.source.file} to {changes.namespace}")
 
     keeps_running = _needs_watch(spec) if watches is None else watches

@@ -17,6 +17,7 @@ from meshnet.host.change_results import Changes
 from meshnet.host.reapply import Apply
 from meshnet.host.user_files import as_spec
 from meshnet.service.kernel_refusals import KernelRefusals
+from meshnet.service.outdated import OnLocked, apply_latest
 from meshnet.service.reloads import Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log
@@ -28,12 +29,16 @@ from meshnet.service.watch.loop import Watcher
 
 MAX_ATTEMPTS = 20
 
+Change = Callable[[AnySpec, OnLocked], None]
+
 
 def selected_units(spec: AnySpec) -> list[str]:
     return list(dict.fromkeys(filter(None, map(systemd.cgroup_unit, spec.cgroup_paths))))
 
 
-def apply_with_cgroups(spec: AnySpec, backend: BackendOption, apply: Apply) -> Changes:
+def apply_with_cgroups(
+    spec: AnySpec, backend: BackendOption, apply: Apply, on_locked: OnLocked = lambda: None
+) -> Changes:
     """Create the spec's cgroups and apply it, even while a change is unconfirmed, because a service may be waiting."""
     paths = spec.cgroup_paths
     units = selected_units(spec)
@@ -42,6 +47,7 @@ def apply_with_cgroups(spec: AnySpec, backend: BackendOption, apply: Apply) -> C
         ids = systemd.create_cgroups(paths)
         try:
             with Session(CURRENT_NAMESPACE, backend) as session:
+                on_locked()
                 changes = apply_set(session, [spec], apply)
         except ToolError:
             if ids == systemd.create_cgroups(paths):
@@ -54,9 +60,7 @@ def apply_with_cgroups(spec: AnySpec, backend: BackendOption, apply: Apply) -> C
     raise ToolError("the selected cgroups keep being deleted", hint="put the services in one slice")
 
 
-def keep_applied(
-    name: str, path: str, change: Callable[[AnySpec], None], apply: Apply, log: Log, log_path: str | None = None
-) -> None:
+def keep_applied(name: str, path: str, change: Change, apply: Apply, log: Log, log_path: str | None = None) -> None:
     """Watch the namespace and run one spec's proxies until a signal arrives. SIGHUP passes its file to ``change``."""
     with open_namespace() as namespace, Supervisor(warn_to(log), EventHub(open_log(log_path))) as supervisor:
         supervisor.report_in(namespace)
@@ -75,7 +79,7 @@ def keep_applied(
 class _SpecFile(Reloads[None]):
     """Applies the unit's file again on SIGHUP, and retries a ``systemctl reload`` that failed in another process."""
 
-    def __init__(self, namespace: Namespace, name: str, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
+    def __init__(self, namespace: Namespace, name: str, path: str, change: Change, log: Log) -> None:
         super().__init__([name], [path], ForkRunner())
         self._namespace = namespace
         self._path = path
@@ -108,7 +112,10 @@ class _SpecFile(Reloads[None]):
     def attempt(self) -> None:
         if self._goal.is_retry:  # a rollback would undo the change, and nothing would be owed any more
             confirm.require_none(self._namespace)
-        self._change(as_spec(self._path))
+        apply_latest(lambda: self._paths, self._read_and_apply)
+
+    def _read_and_apply(self, on_locked: OnLocked) -> None:
+        self._change(as_spec(self._path), on_locked)
 
     def _adopt(self, backlog: Backlog) -> None:
         """Take over the result of a reload by another process. It doesn't answer a SIGHUP that is still waiting."""

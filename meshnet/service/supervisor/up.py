@@ -32,6 +32,7 @@ from meshnet.proxy.policy.access import AccessRules, RuleIndex, build_access_rul
 from meshnet.proxy.runtime.limits import require_files
 from meshnet.service.goal import Clock
 from meshnet.service.kernel_refusals import KernelRefusals
+from meshnet.service.outdated import OnLocked, apply_latest
 from meshnet.service.reloads import EDIT_SECONDS, Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log, say
@@ -216,9 +217,10 @@ class Up:
             self.log(Entry("warning", warning))
         on_ready()
 
-    def change(self, specs: Sequence[AnySpec]) -> None:
+    def change(self, specs: Sequence[AnySpec], on_locked: OnLocked = lambda: None) -> None:
         reword = self.source.reword
         with Session(CURRENT_NAMESPACE, self.backend) as session:
+            on_locked()
             confirm.require_none(session.namespace)
             try:
                 changes = apply_set(session, specs, self.apply, reset_connections=self.resets_connections)
@@ -261,11 +263,14 @@ class _Reloads(Reloads[_Wording]):
         super().reload()
 
     def attempt(self) -> _Wording:
+        apply_latest(lambda: self._paths, self._read_and_apply)
+        return _Wording(self._up.source.access, self._up.source.flag_names)
+
+    def _read_and_apply(self, on_locked: OnLocked) -> None:
         specs = self._up.source.read(warns=not self._goal.is_retry)
         if {spec.name for spec in specs} != set(self._names):
             raise UsageError("the name of a spec has changed", hint="restart meshnet up")
-        self._up.change(specs)
-        return _Wording(self._up.source.access, self._up.source.flag_names)
+        self._up.change(specs, on_locked)
 
     def log_failure(self, failure: Failed, /) -> None:
         self._up.log(failed_reload(failure))

@@ -24,6 +24,7 @@ from meshnet.host.reapply import Apply
 from meshnet.host.store_format import StoredSpec
 from meshnet.host.unfinished import intended_store
 from meshnet.host.user_files import as_spec
+from meshnet.service.outdated import OnLocked, apply_latest
 from meshnet.service.spec_set import apply_set
 from meshnet.service.watch.log import Entry, Log, count
 
@@ -83,22 +84,29 @@ class Load:
         self._earlier = earlier
         self._result = Loaded()
         self._paths: list[Path] = []
-        self._pending = set(earlier.pending) if earlier else set()
+        self._pending: set[str] = set()
         self._spec_names: dict[str, str] = {}  # of the applied specs, by their file's name
         self._unmet: list[Unmet] = []
 
     def run(self) -> Loaded:
         try:
-            self._choose_files()
-            entries = self._read_files()
-            if self._pending or not self._earlier:
-                self._apply_locked(entries)
+            apply_latest(lambda: self._folder.glob("[!.]*.yaml"), self._read_and_apply)
         except MeshnetError as error:
             self._fail(f"nothing in {self._folder} was applied", error, self._spec_names.values())
         if self._unmet:
             pending = tuple(sorted(self._pending))
             self._result.backlog = Backlog(tuple(self._unmet), pending, tuple(self._spec_names), self._is_start)
         return self._result
+
+    def _read_and_apply(self, on_locked: OnLocked) -> None:
+        """Read the files and apply them. The problems of an outdated reading no longer count."""
+        self._result = Loaded()
+        self._unmet.clear()
+        self._pending = set(self._earlier.pending) if self._earlier else set()
+        self._choose_files()
+        entries = self._read_files()
+        if self._pending or not self._earlier:
+            self._apply_locked(entries, on_locked)
 
     def _read_applied(self) -> tuple[StoredSpec, ...]:
         """Return all stored specs, and note those of the folder."""
@@ -131,8 +139,9 @@ class Load:
                 self._log(Entry("warning", f"skipped {path}: only names that end in .yaml are applied"))
         return entries
 
-    def _apply_locked(self, entries: list[StoredSpec]) -> None:
+    def _apply_locked(self, entries: list[StoredSpec], on_locked: OnLocked) -> None:
         with NamespaceLock(self._namespace):
+            on_locked()
             confirm.require_none(self._namespace)
             if self._earlier:  # a removal may have had the lock first
                 self._choose_files()

@@ -20,6 +20,7 @@ SERVICES = (*SUPERVISED, "unwrap", "sidecar")
 COMMANDS = (*SERVICES, "run")
 FOLDER, DISK = Path("/run/specs"), Path("/run/disk")
 SPEC, LOG, PIPE = FOLDER / "site.yaml", DISK / "log", Path("/run/output")
+LOCKS = Path("/run/meshnet/locks")
 UNWRAP = [
     "unwrap",
     *(f"--listen={one}" for one in world.UNWRAP_LISTEN),
@@ -101,10 +102,21 @@ class Command:
         _replace(FOLDER / "list.txt", self.policy.domain_list())
         _replace(FOLDER / "run.policy", self.policy.sandbox_policy())
 
+    def children(self):
+        return [int(pid) for one in self.processes for pid in _proc(one.pid, f"task/{one.pid}/children").split()]
+
+    def lock_users(self):
+        """Return the children that hold the namespace's lock, or wait for it."""
+        users = []
+        for pid in self.children():
+            with contextlib.suppress(OSError):
+                if any(fd.readlink().parent == LOCKS for fd in Path(f"/proc/{pid}/fd").iterdir()):
+                    users.append(pid)
+        return users
+
     def workers(self):
         """Return the carrier of each worker by its pid."""
-        pids = [pid for one in self.processes for pid in _proc(one.pid, f"task/{one.pid}/children").split()]
-        uids = {int(pid): _status(pid, "Uid") for pid in pids}
+        uids = {pid: _status(pid, "Uid") for pid in self.children()}
         other = "proxy" if self.name == "sidecar" else "unwrap"
         return {pid: "proxy" if uid == PROXY_ID else other for pid, uid in uids.items() if uid}
 

@@ -5,9 +5,10 @@ import os
 import signal
 from functools import partial
 
+from meshnet.core.kernel.process.locks import NamespaceLock
 from tests.leaks.report import FAULT
 from tests.leaks.service.clients import LOOKUP, STREAM
-from tests.leaks.service.commands import COMMANDS, LOG, SERVICES, SUPERVISED, UNIT_RELOADS, Command
+from tests.leaks.service.commands import COMMANDS, LOG, SERVICES, SPEC, SUPERVISED, UNIT_RELOADS, Command
 from tests.leaks.service.world import DIRECT, NOTHING, REAL, RELAYED, RESOLVER, SYNTHETIC, UNWRAPPED, UPSTREAMS
 from tests.netns.rigging.shell import sh
 
@@ -50,7 +51,7 @@ async def reload_invalid(judge):
     await reload(judge)
 
 
-async def edit(path, outcomes, judge):
+async def edit(path, outcomes, judge, reload=reload):
     command, clients = judge.command, judge.on_paths(path)
     outcome = judge.random.choice([one for one in outcomes if one != getattr(command.policy, path)])
     setattr(command.policy, path, outcome)
@@ -63,6 +64,25 @@ async def edit(path, outcomes, judge):
         command.write_spec()
         await reload(judge)
     await judge.settle(clients)
+
+
+async def overtake_reload(judge):
+    """A reload has read the spec and waits for the lock, while another process applies a newer one."""
+    command = judge.command
+    with NamespaceLock(judge.site.router, 60):
+        command.send_signal(signal.SIGHUP)
+        await judge.until(command.lock_users, lambda: (FAULT, "no reload waits for the lock"))
+        waiting = command.lock_users()
+        for pid in waiting:
+            os.kill(pid, signal.SIGSTOP)
+
+    async def apply_first(judge):
+        await command.ask("apply", SPEC, "--backend", command.backend, "--reset-connections")
+        for pid in waiting:
+            os.kill(pid, signal.SIGCONT)
+        await judge.until(lambda: set(waiting).isdisjoint(command.children()), lambda: (FAULT, "the reload hangs"))
+
+    await edit("guest", (RELAYED, NOTHING), judge, apply_first)
 
 
 async def edit_policy(judge):
@@ -212,6 +232,7 @@ EVENTS = {
     "close-output": (partial(obstruct, Command.closed_output), COMMANDS, 1),
     "fill-log": (partial(obstruct, Command.full_disk), COMMANDS, 1),
     "rotate-log": (rotate_log, SERVICES, 2),
+    "overtake-reload": (overtake_reload, SUPERVISED, 0),
     "crash": (partial(restart, signal.SIGKILL), SERVICES, 0),
     "restart": (partial(restart, signal.SIGTERM), tuple(set(SERVICES) - {"up"}), 0),  # up removes its specs
 }

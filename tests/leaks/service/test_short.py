@@ -11,9 +11,9 @@ from tests.seed import SEED
 
 PATIENCE_SECONDS = 60
 ROUNDS = {
-    "up": ("nftables", "tailscale-nftables", ["edit-rule", "block-output", "cut-upstream"]),
-    "watch": ("iptables-nft", "docker", ["kill-worker", "flush-rules"]),
-    "unit": ("nftables", "none", ["edit-trust", "cut-resolver"]),
+    "up": ("nftables", "tailscale-nftables", ["overtake-reload", "edit-rule", "block-output", "cut-upstream"]),
+    "watch": ("iptables-nft", "docker", ["overtake-reload", "kill-worker", "flush-rules"]),
+    "unit": ("nftables", "none", ["overtake-reload", "edit-trust", "cut-resolver"]),
     "unwrap": ("nftables", "wg-quick", ["reload", "stop-worker"]),
     "sidecar": ("nftables", "tailscale", ["kill-worker", "fill-log"]),
     "run": ("nftables", "tailscale", ["edit-policy", "reload-neighbour"]),
