@@ -314,6 +314,60 @@ def test_replies_that_bypass_the_host(scene, rule, answer, end):
     assert timeline.end == end and "the reply bypassed this host" in timeline.text()
 
 
+def send_requests_around_the_host(scene, family):
+    peer = f"/proc/{os.getpid()}/fd/{scene.client.fd}"
+    run(scene.server, "ip", "link", "add", "direct", "type", "veth", "peer", "name", "direct", "netns", peer)
+    for number, namespace in enumerate((scene.client, scene.server), 1):
+        script = f"""ip addr add 10.3.0.{number}/24 dev direct; ip addr add fd00:33::{number}/64 dev direct nodad
+            ip link set direct up; for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $file; done"""
+        run(namespace, "sh", "-ec", script)
+    run(scene.client, "ip", "route", "add", SERVER[family], "via", {4: "10.3.0.2", 6: "fd00:33::2"}[family])
+
+
+@needs_trace
+@pytest.mark.slow
+@both_families
+@pytest.mark.parametrize("kind", [TCP, UDP])
+@pytest.mark.parametrize(
+    ("command", "end"),
+    [
+        ("{iptables}-nft -A FORWARD -m conntrack ! --ctstate ESTABLISHED -i wan0 -j DROP", "reply-dropped"),
+        ("{iptables}-legacy -A FORWARD -m conntrack ! --ctstate ESTABLISHED -i wan0 -j DROP", "reply-vanished"),
+        ("true", "not-seen"),
+    ],
+    ids=["traced", "untraced", "passed"],
+)
+def test_a_host_that_only_the_replies_cross(scene, family, kind, command, end):
+    send_requests_around_the_host(scene, family)
+    run(scene.host, *command.format(iptables={4: "iptables", 6: "ip6tables"}[family]).split())
+    scene.serve(scene.server, SERVER[family], 80, kind)
+    diagnosis = scene.watch(family, kind=kind, seconds=3)
+    assert diagnosis.timeline.end == end and "only the reply was seen" in diagnosis.text()
+    assert diagnosis.text().startswith("fails (observed)") == (end != "not-seen")
+
+
+@pytest.mark.slow
+@both_families
+@pytest.mark.parametrize("dropping", ["host", "server"])
+def test_a_silent_overlay_is_blamed_on_this_host_only_if_it_drops_the_datagrams(scene, family, dropping):
+    ends = (scene.host, UPLINK[family], SERVER[family]), (scene.server, SERVER[family], UPLINK[family])
+    for number, (namespace, local, remote) in enumerate(ends, 1):
+        script = f"""ip link add vx0 address 02:00:00:00:00:0{number} up type vxlan id 7 \
+                local {local} remote {remote} dstport 4789
+            ip addr add 10.44.0.{number}/24 dev vx0
+            ip neigh add 10.44.0.{3 - number} lladdr 02:00:00:00:00:0{3 - number} dev vx0"""
+        run(namespace, "sh", "-ec", script)
+    run(scene.server, "ip", "route", "add", CLIENT[4], "via", "10.44.0.1")
+    scene.nft("forward", "ct state invalid drop")
+    firewall = "type filter hook input priority 0; ct state established accept; meta l4proto udp drop;"
+    run(getattr(scene, dropping), "nft", f"table inet firewall {{ chain input {{ {firewall} }}; }}")
+    scene.serve(scene.server, "10.44.0.2", 80)
+    diagnosis = scene.watch(server="10.44.0.2")
+    causes = [finding for finding in diagnosis.findings if "the datagrams that carry vx0" in finding.summary]
+    assert diagnosis.timeline.end == "no-reply"
+    assert [cause.culprit.chain for cause in causes] == (["input"] if dropping == "host" else [])
+
+
 @pytest.mark.slow
 @both_families
 def test_data_that_the_host_drops_is_not_blamed_on_the_server(scene, family):

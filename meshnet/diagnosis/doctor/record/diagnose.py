@@ -13,9 +13,11 @@ from meshnet.diagnosis.conversations.system import System, live_system
 from meshnet.diagnosis.doctor.checks.health import without_server_view
 from meshnet.diagnosis.doctor.examine import diagnose_snapshot
 from meshnet.diagnosis.doctor.record.follow import Followed, follow_attempt
+from meshnet.diagnosis.doctor.record.lone_reply import NO_REQUEST
 from meshnet.diagnosis.doctor.record.overrule import overrule
 from meshnet.diagnosis.doctor.record.suspects import bypassed_proxy, find_suspect
 from meshnet.diagnosis.doctor.record.timeline import End
+from meshnet.diagnosis.doctor.record.tunnel import blocked_tunnel
 from meshnet.diagnosis.doctor.report import Diagnosis, Finding
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot
@@ -48,6 +50,9 @@ def diagnose_attempt(
             return None
         if followed.failed_onward and (finding := _explain_onward(snapshot, settings, followed)):
             return finding
+        silent_link = followed.departure.link if followed.departure and followed.timeline.end == "no-reply" else ""
+        if silent_link and (finding := blocked_tunnel(snapshot, settings, silent_link)):
+            return finding
         return _suspect(
             snapshot,
             settings,
@@ -73,6 +78,8 @@ def _as_sent(symptom: Symptom, recording: Recording, followed: Followed) -> Symp
 
 def _difference(system: System, symptom: Symptom, followed: Followed) -> str:
     """Say how the request left, if the simulator gives it another interface or translation, or return ""."""
+    if followed.request is None:
+        return NO_REQUEST
     seen = followed.departure
     if seen is None:
         return ""

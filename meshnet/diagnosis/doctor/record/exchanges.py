@@ -117,6 +117,14 @@ class Packets:
         ripe = sum(now - attempt.milliseconds >= PATIENCE_MILLISECONDS for attempt in attempts)
         return list(map(self.exchange, attempts[max(ripe - 1, 0) :][:MAX_ATTEMPTS]))
 
+    def first_reply(self, symptom: Symptom) -> Exchange | None:
+        """Return the first reply that came in for the client, at every point, whether or not its request was seen."""
+        for reply in self._all:
+            if _is_reply(symptom, reply) and (reply.point, reply.place) == ("in", 0) and reply.link != "lo":
+                copies = [other for other in self._by_identity[_identity(reply)] if not other.error]
+                return Exchange(tuple(dict.fromkeys((reply, *copies))), (), ())
+        return None
+
     def _untraced(self, symptom: Symptom, requests: list[Sighting]) -> list[Sighting]:
         """Find a local client's request without a trace. After REDIRECT, only its reply shows the server's address."""
         if any(packet.point == "output" for packet in requests):
@@ -210,6 +218,13 @@ def is_request(symptom: Symptom, packet: Sighting) -> bool:
     )
     is_from_client = symptom.source in (None, packet.source)
     return is_for_server and is_from_client and packet.can_open and not packet.place and packet.point != "conntrack"
+
+
+def _is_reply(symptom: Symptom, packet: Sighting) -> bool:
+    expected = (symptom.family, symptom.transport, symptom.destination, symptom.port, symptom.source)
+    if packet.error or (packet.family, packet.transport, *packet.sender, packet.destination) != expected:
+        return False
+    return packet.transport == "udp" or packet.flags & (SYN | ACK) == SYN | ACK
 
 
 def with_wire_times(sightings: Sequence[Sighting]) -> list[Sighting]:

@@ -23,6 +23,7 @@ from meshnet.diagnosis.doctor.record.exchanges import Packets
 from meshnet.diagnosis.doctor.record.hop import SOON_MILLISECONDS as SOON_MILLISECONDS
 from meshnet.diagnosis.doctor.record.hop import Link, RecordedHop
 from meshnet.diagnosis.doctor.record.leg import MAX_RULES_SHOWN as MAX_RULES_SHOWN
+from meshnet.diagnosis.doctor.record.lone_reply import LoneReply
 from meshnet.diagnosis.doctor.record.onward import HEADER_BYTES
 from meshnet.diagnosis.doctor.record.passage import format_endpoint
 from meshnet.diagnosis.doctor.record.timeline import End, Step, Timeline
@@ -86,8 +87,7 @@ def follow_attempt(recording: Recording, snapshot: Snapshot) -> Followed:
     packets = Packets(recording.sightings)
     attempts = packets.latest_attempts(recording.symptom, recording.milliseconds)
     if not attempts:
-        summary = f"no attempt was seen here in {recording.milliseconds / 1000:.0f} s"
-        return Followed(Timeline("not-seen", "unknown", summary))
+        return _without_request(recording, snapshot, packets)
     first = RecordedHop(recording, snapshot, packets, attempts[0])
     chain = _with_logged_reason(_Follower().follow(first))
     ending = chain.ending
@@ -123,6 +123,23 @@ def follow_attempt(recording: Recording, snapshot: Snapshot) -> Followed:
         departure=first.departure,
         spares_small_packets=ending.spares_small_packets,
     )
+
+
+def _without_request(recording: Recording, snapshot: Snapshot, packets: Packets) -> Followed:
+    exchange = packets.first_reply(recording.symptom)
+    if exchange is None:
+        summary = f"no attempt was seen here in {recording.milliseconds / 1000:.0f} s"
+        return Followed(Timeline("not-seen", "unknown", summary))
+    leg = LoneReply(recording, snapshot, packets, exchange)
+    ending = leg.ending
+    if not ending.has_failed:
+        return Followed(Timeline("not-seen", "unknown", ending.summary, tuple(leg.steps)))
+    reply = exchange.first
+    client = format_address(reply.family, reply.destination)
+    server = format_endpoint(reply.family, reply.sender)
+    path = CheckedPath(reply.family, "forwarded", reply.transport, client, server, "fails", remark=AS_ASKED)
+    timeline = Timeline(ending.end, "fails", ending.summary, (*leg.steps, Step(ending.summary, worked=False)))
+    return Followed(timeline, ending.culprit, replace(path, basis="observed"))
 
 
 class _Follower:

@@ -97,6 +97,8 @@ def related_sightings(symptom: Symptom, sightings: Sequence[Sighting], milliseco
         for leg in candidates(packets, attempt):
             related += [*_essentials(leg), *packets.openings_like(leg)[: MAX_ATTEMPTS + 1]]
     related += [packet for attempt in packets.attempts(symptom) for packet in _essentials(attempt)]
+    if not related and (reply := packets.first_reply(symptom)):
+        related += _essentials(reply)
     kept = set(list(dict.fromkeys(related))[:MAX_SIGHTINGS])
     return [packet for packet in dict.fromkeys(sightings) if packet in kept]
 
