@@ -9,7 +9,7 @@ from itertools import product
 from meshnet.core.kernel.netlink.rtnetlink import route_to
 from meshnet.core.model.cidr import LOCALHOST, Cidr, Family
 from meshnet.core.model.flow import Flow, Prediction
-from meshnet.core.model.names import SIDECAR_ID
+from meshnet.core.model.names import SIDECAR_ID, matches_interface
 from meshnet.core.model.reply_links import assign_slots
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
@@ -143,7 +143,20 @@ class _Chooser:
 
     def _leg(self, flow: Flow, title: str = "", excuse: Excuse = Excuse.NONE) -> Leg:
         spec_field = self._path.origin if self._path else "routing.returnPath"
-        return Leg(LegKind.RETURN_PATH, flow, Prediction("direct", spec_field), excuse=excuse, title=title)
+        leg = Leg(LegKind.RETURN_PATH, flow, Prediction("direct", spec_field), excuse=excuse, title=title)
+        if self._changes_zone_on_detour(flow):
+            return with_fields(leg, tests_only_source=True, title=title or f"{leg.name}, without its reply")
+        return leg
+
+    def _changes_zone_on_detour(self, flow: Flow) -> bool:
+        """Return whether a probe would get another conntrack zone than real traffic, so that its reply finds no entry.
+
+        A gateway chooses a datagram's zone by whether it leaves towards the clients. Probes leave by a temporary link.
+        """
+        if self._path is None or not self._path.is_gateway or flow.transport != "udp" or flow.interface == "lo":
+            return False
+        clients = self._path.clients or ()
+        return matches_interface(clients, flow.interface) != matches_interface(clients, self._layout.main.interface)
 
 
 def _as_client(family: Family, client: int, server: int, interface: str) -> Flow:

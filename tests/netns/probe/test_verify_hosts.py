@@ -135,6 +135,18 @@ def test_return_path_beside_inbound_interception(host, mode):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("clients", ["{interfaces: [lan0]}", "{interfaces: [lan+]}", "{cidrs: [10.0.1.0/24]}"])
+def test_a_gateway_whose_clients_are_on_its_uplink(host, backend, clients):
+    host, _ = host
+    sh(host, "ip route add default via 10.0.1.1; ip route add default via fd00:1::1")
+    rule = f"{{from: {clients}, to: {{ports: [80]}}, action: tproxy, port: 12346}}"
+    spec = host_spec(f"routing: {{returnPath: true}}\nrules: [{rule}]")
+    meshnet.apply(spec, netns=host.ref.text, backend=backend)
+    assert failures(spec, host) == {}
+
+
+@pytest.mark.slow
 @pytest.mark.needs("br_netfilter")
 @pytest.mark.parametrize("data", [{}, {"outbound": {"mode": "tproxy"}, "interfaces": {"guest": ["br0"]}}])
 def test_br_netfilter_fails(host, data):
