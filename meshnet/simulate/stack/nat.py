@@ -134,8 +134,14 @@ def _redirect_address(packet: Packet, routing: Routing) -> int | None:
     if packet.family == 4:
         return link.primary_address(4)
     addresses = [address.number for address in link.addresses if address.family == 6]
-    same_scope = [address for address in addresses if _scope(address) == _scope(packet.destination)]
-    return same_scope[0] if same_scope else None
+    # A described network may leave out its link-local addresses, which a real interface has.
+    scopes = ("link", "global") if _is_link_multicast(packet.destination) else (_scope(packet.destination),)
+    return next((address for scope in scopes for address in addresses if _scope(address) == scope), None)
+
+
+def _is_link_multicast(address: int) -> bool:
+    """Return whether an IPv6 address is in ff02::/16, with any flags."""
+    return (address >> 112) & 0xFF0F == 0xFF02
 
 
 def _scope(address: int) -> str:

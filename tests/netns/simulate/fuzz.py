@@ -20,7 +20,7 @@ from meshnet.core.kernel import links
 from meshnet.core.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.marks import Mark
-from meshnet.core.model.observed.network import LOOPBACK_LINK, Address, IpSet, Link, Listener, NetworkConfig, SetMember
+from meshnet.core.model.observed.network import LOOPBACK_LINK, IpSet, Link, Listener, NetworkConfig, SetMember
 from meshnet.core.model.routing import (
     PolicyRule,
     Route,
@@ -29,6 +29,7 @@ from meshnet.core.model.routing import (
 from meshnet.core.model.value import replace
 from meshnet.core.rules.iptables.parse import parse_iptables
 from meshnet.core.rules.packet import ACK, RST, SYN
+from meshnet.diagnosis.observe.host import read_network_config
 from meshnet.simulate.walk import SimulatedNamespace
 from tests.netns.rigging import frames, landing
 from tests.netns.rigging.frames import Headers
@@ -202,15 +203,16 @@ class FuzzNetwork:
     def host(self, settings: Settings) -> NetworkConfig:
         """Describe the pod for the simulator."""
         family = self.family
+        real = read_network_config(self.pod)
         interfaces = tuple(
             Link(
                 link,
-                (Address(family, parse_address(POD[family][index])[1], 24 if family == 4 else 64),),  # type: ignore[arg-type]
+                tuple(address for address in real.link(link).addresses if address.family == family),
                 settings.route_localnet,
                 settings.rp_filter,  # type: ignore[arg-type]
                 settings.src_valid_mark,
             )
-            for index, link in enumerate(("eth0", "eth1"))
+            for link in ("eth0", "eth1")
         )
         default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
         return NetworkConfig(

@@ -49,6 +49,12 @@ def test_ipv6_redirect_uses_an_address_with_the_same_scope():
     )
 
 
+@pytest.mark.parametrize(("group", "address"), [("ff02::1", "fe80::5"), ("ff12::1", "fe80::5"), ("ff0e::9", "fd01::2")])
+def test_redirected_multicast_keeps_its_scope(group, address):
+    both_scopes = host(link("eth0", "fd01::2/64", "fe80::5/64"))
+    assert walk_dnat(inbound_flow(group), "REDIRECT --to-ports 1", both_scopes).destination == number(address)
+
+
 def test_redirect_without_a_port_keeps_the_port():
     assert walk_dnat(inbound_flow(port=8080), "REDIRECT").port == 8080
 
