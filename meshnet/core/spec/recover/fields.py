@@ -82,6 +82,8 @@ def recover_spec(rule_sets: Sequence[RuleSet], network: NetworkConfig) -> Spec |
         enrol=_enrol(rules),
         nftables=_nftables(rules),
     )
+    if spec.inbound.udp_active and not sidecar.has_identity:
+        spec = replace(spec, sidecar=Sidecar())  # such a spec must name its sidecar, even if no rule does
     return validate(spec)
 
 

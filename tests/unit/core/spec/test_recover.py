@@ -67,6 +67,15 @@ def test_usual_pods(text, backend):
     assert recompiled(rules, network, backend) == plan
 
 
+@pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
+def test_a_udp_sidecar_that_no_rule_names(backend):
+    inbound = "{mode: redirect, originalSource: false, ownPod: false, udpPort: 15007}"
+    plan, rules, network = installed(
+        spec(f"sidecar: {{uids: [7]}}\ninbound: {inbound}\noutbound: {{mode: none}}"), backend
+    )
+    assert recompiled(rules, network, backend) == plan
+
+
 @pytest.mark.slow
 @settings(max_examples=30, derandomize=True, phases=[Phase.generate])
 @given(specs())
