@@ -177,8 +177,7 @@ class EgressAdmitter(Admitter):
         if received:
             state.reach.note_data(route.site, connection.started)
         elif not was_unused:
-            state.reach.confirms_early = True
-            state.reach.missed.add(route.site, time.monotonic())
+            state.reach.note_silence(route.site, connection.started, time.monotonic())
 
     def _reserve(self, connection: Connection, onward_sockets: int) -> None:
         if not self._pool.resize(connection, 1 + onward_sockets):

@@ -71,6 +71,12 @@ class Reach:
             self.proven.add(site, started)
             self.passed_at = max(self.passed_at, started)
 
+    def note_silence(self, site: Site, started: float, now: float) -> None:
+        """Record that a connection from the time ``started`` was confirmed, but has ended without data."""
+        if self.missed.time_of(site) < started:  # otherwise it may have been confirmed after its client had given up
+            self.confirms_early = True
+        self.missed.add(site, now)
+
     def miss_overdue(self, deadline: float) -> None:
         """Count the attempts from before a time as misses. A dead link often gives no error."""
         for site, started in list(self.waiting.items()):

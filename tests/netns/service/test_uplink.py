@@ -50,4 +50,4 @@ def test_a_lost_uplink_is_an_outage_and_dead_sites_are_not(office, program, verd
     result = office.meshnet("status", "--strict")
     assert result.code == 1 and "reaches no site" in result.out
     sh(office.relay, "nft delete table inet cut")
-    wait_until(lambda: state() == "working")
+    wait_until(lambda: state() == "working", explain=lambda: office.meshnet("status").out + up.output)

@@ -133,3 +133,13 @@ def test_a_replacement_continues_the_counts(board):
 def test_an_invalid_report_is_an_error(part):
     with pytest.raises(ValueError, match="invalid report"):
         parse_egress_report({"upstreams": {}, "lookups": [], "tables": []} | part)
+
+
+def test_an_overdue_tunnel_is_not_taken_for_an_early_confirmation():
+    reach = Reach()
+    reach.waiting[site("late")] = 11
+    reach.miss_overdue(13)
+    reach.note_silence(site("late"), started=10, now=20)
+    assert not reach.confirms_early
+    reach.note_silence(site("prompt"), started=10, now=20)
+    assert reach.confirms_early
