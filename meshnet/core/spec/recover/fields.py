@@ -110,8 +110,13 @@ def _identify(rule_sets: Iterable[RuleSet]) -> tuple[PodRule, ...]:
 def _with_ids(rule_set: RuleSet) -> Iterator[PodRule]:
     for table in rule_set.tables:
         for chain in table.chains:
+            previous = ""
             for index, rule in enumerate(chain.rules):
-                if rule_id := rule.id or istio_ids.identify(table.name, chain.name, rule, is_first=index == 0):
+                rule_id = rule.id or istio_ids.identify(
+                    table.name, chain.name, rule, is_first=index == 0, previous=previous
+                )
+                previous = rule_id
+                if rule_id:
                     yield PodRule(rule_set.family, table.name, chain.name, rule_id, rule, bool(chain.policy))
 
 

@@ -23,8 +23,11 @@ NAME_BY_CHAIN = {
 }
 
 
-def identify(table: str, chain: str, rule: Rule, *, is_first: bool = False) -> RuleId:
-    """Return the id of one of Istio's rules. It is empty if the rule tells nothing about the settings."""
+def identify(table: str, chain: str, rule: Rule, *, is_first: bool = False, previous: str = "") -> RuleId:
+    """Return the id of one of Istio's rules. It is empty if the rule tells nothing about the settings.
+
+    ``previous`` is the id of the rule before it in its chain.
+    """
     table = table.removeprefix(NATIVE_TABLE_PREFIX).removeprefix("legacy ").removeprefix("nft ")
     if table not in ("nat", "mangle"):
         return RuleId()
@@ -34,7 +37,7 @@ def identify(table: str, chain: str, rule: Rule, *, is_first: bool = False) -> R
         case "ISTIO_INBOUND":
             name = _inbound_name(rule)
         case "ISTIO_OUTPUT":
-            name = _output_name(rule)
+            name = _output_name(rule, previous)
         case "PREROUTING" | "OUTPUT":
             name = _hook_name(rule)
         case other:
@@ -73,7 +76,7 @@ def _inbound_name(rule: Rule) -> str:
     return "in.exclude.ports" if has_port and isinstance(rule.target, Return) else ""
 
 
-def _output_name(rule: Rule) -> str:
+def _output_name(rule: Rule, previous: str) -> str:
     kinds = {type(match) for match in rule.matches}
     if _jump_target(rule) == "ISTIO_IN_REDIRECT":
         return "out.own-pod.sidecar"
@@ -84,6 +87,8 @@ def _output_name(rule: Rule) -> str:
     if not isinstance(rule.target, Return) or Interface in kinds:
         return ""
     match rule.matches:
+        case () if previous == "nat.out.exclude.cidr":  # 0.0.0.0/0 needs no match, and follows the rule for loopback
+            return "out.exclude.cidr"
         case ():  # no group is intercepted
             return "out.groups.others"
         case (Owner(field="gid", negated=True), *_):

@@ -77,7 +77,7 @@ def test_a_udp_sidecar_that_no_rule_names(backend):
 
 
 @pytest.mark.slow
-@settings(max_examples=30, derandomize=True, phases=[Phase.generate])
+@settings(max_examples=30, phases=[Phase.generate])
 @given(specs())
 def test_any_sidecar(drawn):
     outbound = replace(drawn.outbound, mode="redirect", users="*", original_source=False, original_port=False)
@@ -104,7 +104,15 @@ def test_a_lost_rule_is_still_asked_for(text):
     assert set(forgotten) <= ({"nat.out.capture.all"} if ISTIO in text else set())
 
 
-@pytest.mark.parametrize("text", PODS[-2:])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *PODS[-2:],
+        ISTIO + "dns: {capture: all}\noutbound: {excludeCidrs: [0.0.0.0/0]}",
+        ISTIO + "dns: {capture: all}\noutbound: {excludeCidrs: [10.0.0.0/8, '::/0']}",
+        ISTIO + "dns: {capture: all}\noutbound: {groups: []}",
+    ],
+)
 def test_istios_own_rules_have_no_ids(text):
     _, rules, network = installed(spec(text))
     untagged = with_rules(rules, lambda chain: tuple(replace(rule, comment="") for rule in chain))

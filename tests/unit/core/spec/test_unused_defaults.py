@@ -53,7 +53,7 @@ def test_a_host_uses_the_default_that_the_pod_leaves_free():
 
 
 @pytest.mark.slow
-@settings(max_examples=60, derandomize=True, phases=[Phase.generate])
+@settings(max_examples=60, phases=[Phase.generate])
 @given(specs())
 def test_no_rule_depends_on_an_unused_mark(drawn):
     unused = {"inbound", "outbound", "connection"} - used_marks(drawn)
