@@ -1,5 +1,6 @@
 """A policy's kernel rules grow in proportion to it, and lead each sender to a listener that has its rules."""
 
+import json
 from itertools import product
 from random import Random
 
@@ -20,7 +21,7 @@ from meshnet.core.model.name_policy import uses_names
 from meshnet.core.render.plan import render
 from meshnet.host.user_files import parse_spec
 from meshnet.service.supervisor.egress_plans import build_plan
-from tests.router_policies import DEFAULTS, Kind, mac, random_connection, random_kind
+from tests.router_policies import DEFAULTS, EFFECTS, SENDERS, Kind, mac, random_connection, random_kind
 from tests.seed import SEED
 from tests.unit.core.compiler.short_hosts import host
 from tests.unit.core.compiler.simulated_hosts import simulated, simulated_router
@@ -104,6 +105,34 @@ def test_ten_times_the_rules_or_devices_give_at_most_twelve_times_the_kernel_rul
     for specs in (kind.specs(10 * repeats, devices), kind.specs(repeats, 10 * devices)):
         for before, after in zip(small, kernel_rules(specs), strict=True):
             assert after <= 12 * before, (kind, repeats, devices)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("effect", "others"), [("exempt names", "blocked ports"), ("exempt", "exempt")])
+def test_a_device_with_two_addresses_doesnt_repeat_those_of_the_others(effect, others):
+    kind = Kind([("macs with addresses", effect), ("both families", others)], [DEFAULTS[0]] * 3)
+    for before, after in zip(kernel_rules(kind.specs(2, 5)), kernel_rules(kind.specs(20, 5)), strict=True):
+        assert after <= 12 * before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", DRAWS[:12])
+def test_chains_that_continue_in_others_agree_with_the_spec(number):
+    """Each device's own rule overrides a rule for its address, or adds one."""
+    random = Random(f"{SEED} {number}")
+    effects = [EFFECTS[name]([0]) for name in ("exempt", "blocked", "own upstream", "exempt names")]
+    rules = [
+        {"from": SENDERS["macs with addresses"]([device]), **random.choice([*effects, DEFAULTS[0]])}
+        for device in range(5)
+    ]
+    rules += [{"from": SENDERS["both families"]([device]), **random.choice(effects)} for device in range(2, 9)]
+    (document,) = Kind([], [DEFAULTS[0]]).documents(0)
+    specs = [parse_spec(json.dumps(document | {"rules": [*rules, *document["rules"]]}), "spec")]
+    intent = translate(specs, Facts())
+    routers = [simulated_router(compile_specs(specs, Facts()), backend) for backend in BACKENDS]
+    for flow in (random_connection(random, 9) for _ in range(500)):
+        prediction = predict_intent(intent, flow)
+        assert {simulated(router, flow) for router in routers} == {prediction.port or prediction.disposition}, flow
 
 
 def rules_for(policy, flow):
