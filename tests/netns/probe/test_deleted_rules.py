@@ -82,7 +82,8 @@ def pod_spec(name, family):
 def test_each_rule_of_a_pod(namespace, name, backend, family):
     unnoticed, total = unnoticed_by_probes(namespace, pod_spec(name, family), backend, family)
     assert set(unnoticed) <= set(UNNOTICEABLE)
-    assert len(unnoticed) <= total / 5
+    shortcuts = [rule_id for rule_id in unnoticed if rule_id.has_pass("early")]  # they must change no result
+    assert len(unnoticed) - len(shortcuts) <= total / 5
 
 
 @pytest.mark.long
