@@ -71,8 +71,7 @@ class Control(ABC):
             self.state.status = self._dispatch(command)
         finally:
             self._depth -= 1
-        is_checked = isinstance(command, tree.Simple | tree.Pipeline | tree.Subshell | tree.Calculation)
-        if is_checked and self.state.status != Status.OK and not self.state.is_tested:
+        if _is_checked(command) and self.state.status != Status.OK and not self.state.is_tested:
             self.run.line = command.line
             self._check_failure(self.state.status)
         return self.state.status
@@ -89,8 +88,7 @@ class Control(ABC):
             case tree.Pipeline():
                 return self._pipeline(command)
             case tree.Negation():
-                result = succeeded(self._tested(command.body))
-                return to_status(None if result is None else not result)
+                return self._negated(command.body)
             case tree.AndOr():
                 return self._and_or(command)
             case tree.Subshell():
@@ -131,6 +129,17 @@ class Control(ABC):
         if trap := self.state.traps.pop(signal, None):
             self._maybe(partial(self._run_text, [trap]), f"the trap in line {trap[0]}")
             self.state.traps[signal] = trap
+
+    def _negated(self, command: tree.Command) -> int:
+        """Run a command after ``!``. Bash still checks the commands inside it, unless ``set -e`` is already on."""
+        checks_inside = self.state.is_bash and "errexit" not in self.state.options
+        # Inside a redirection, the negated status itself would be checked.
+        if checks_inside and not (isinstance(command, tree.Redirected) and _is_checked(command.body)):
+            status = self._dispatch(command)
+        else:
+            status = self._tested(command)
+        result = succeeded(status)
+        return to_status(None if result is None else not result)
 
     def _tested(self, command: tree.Command) -> int:
         state = self.state
@@ -402,3 +411,8 @@ class Control(ABC):
         if not self.state.is_tested:
             self._check_failure(opened)
         return opened if status == Status.OK else status
+
+
+def _is_checked(command: tree.Command) -> bool:
+    """Return whether ``set -e`` looks at this command's own status."""
+    return isinstance(command, tree.Simple | tree.Pipeline | tree.Subshell | tree.Calculation)

@@ -42,6 +42,8 @@ class IpSets:
         if not is_known(verb, name) or verb not in VERBS.values():
             self.forget_members()
             return Status.UNKNOWN
+        if not name and verb in ("create", "add", "del", "swap", "rename"):
+            return Status.FAILED
         if verb == "create":
             return self._create(name, argument, options, may_exist=may_exist)
         if name and name not in self._types:

@@ -93,6 +93,23 @@ def test_scripts_that_end_without_the_drop(text):
 
 
 @pytest.mark.parametrize(
+    ("start", "goes_on"),
+    [
+        (BASH + "! { set -e; false; }", False),
+        (BASH + "f() { set -e; false; }; ! f", False),
+        (BASH + "set -e; ! { false; }", True),
+        (BASH + "if ! { set -e; false; }; then :; fi", True),
+        (BASH + "trap exit ERR; ! false; ! false >/dev/null", True),
+        (SH + "! { set -e; false; }", True),
+        *((f"{SH}set -e; ipset {verb}", False) for verb in ("create", "add", "del", "swap", "rename")),
+    ],
+)
+def test_failures_that_end_a_script(start, goes_on):
+    shebang, commands = start.split("\n")
+    assert (result(f"{shebang}\n{DROP}\n{commands}\n{ACCEPT}") == "direct") == goes_on
+
+
+@pytest.mark.parametrize(
     ("text", "line", "reason"),
     [
         (f"ip link show tun0 && {ACCEPT}", 3, "the condition in line 3"),
