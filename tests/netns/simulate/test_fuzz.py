@@ -39,9 +39,9 @@ def test_a_wrong_prediction_would_be_noticed() -> None:
         )
         description = fuzz.disagreement(world, pod, flow)
         assert "tcp 15001 *" in description and "tcp 15006" in description
+        assert isinstance(world.host(settings).listeners[0], Listener)
     finally:
         world.close()
-    assert isinstance(world.host(settings).listeners[0], Listener)
 
 
 def _parse_ip(text: str) -> int:
