@@ -94,7 +94,7 @@ def test_a_tunnel_has_distant_clients_only_once_one_has_come(site):
         client.connect_ex((PUBLIC[4], PUBLISHED_PORT))
         wait_until(lambda: any("replyInterfaces: [wg0]" in finding.fix for finding in lost_replies()))
     site.apply(site.home, HOME_SPEC)
-    assert keeps_address(site)
+    assert site.visit(4, "tcp", PUBLISHED_PORT) == VISITOR[4]
     assert not lost_replies()
 
 
