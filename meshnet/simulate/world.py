@@ -167,7 +167,7 @@ class SimulatedKernel:
 
         return test
 
-    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool | None:
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, unicast_only: bool = True) -> bool | None:
         link, source = packet.in_interface, packet.source
         if link == "lo" and packet.tproxy_socket is not None:
             return None  # newer kernels don't exempt lo once the packet has a socket (nft_fib_can_skip)
@@ -177,9 +177,12 @@ class SimulatedKernel:
             return True
         mark = packet.mark if uses_mark else 0
         route = self.routing.find(source, packet.destination, mark, "lo")
-        if route is not None and route.kind == "undecided":
+        if route is None:
+            return False
+        if route.kind == "undecided":
             return None
-        return route is not None and route.kind == "unicast" and (not strict or route.link == link)
+        kinds = ("unicast",) if unicast_only else ("unicast", "broadcast", "multicast", "anycast")
+        return route.kind in kinds and (not strict or route.link == link)
 
     def find_socket(self, packet: Packet) -> Sock | None:
         """Return the local socket that an incoming packet belongs to, or None, as ``-m socket`` does."""

@@ -14,7 +14,7 @@ from tests.netns.rigging.shell import run
 from tests.netns.simulate.fuzz import MAX_ATTEMPTS, FuzzNetwork, Settings, disagreement, predicted_outcome, random_flow
 from tests.netns.simulate.fuzztables import NftablesNetwork
 from tests.netns.simulate.language_cases import CASES, NAT, table
-from tests.netns.simulate.randomrules import CLIENT, POD
+from tests.netns.simulate.randomrules import CLIENT, POD, REMOTE, SPECIAL_ADDRESSES
 from tests.seed import SEED
 
 SETTINGS = Settings(False, False, 0, False, True)
@@ -38,11 +38,24 @@ def check(network, texts, count):
     for text in texts:
         pod = CountedPod([network.parse_rules(text)], network.host(SETTINGS))
         for _ in range(count):
-            flow = random_flow(rng, network.family, 0)
-            for _ in range(MAX_ATTEMPTS):
-                if not (problem := disagreement(network, pod, with_new_port(network, flow))):
-                    break
-            assert not problem, f"{flow}\n{problem}"
+            check_flow(network, pod, random_flow(rng, network.family, 0))
+
+
+def check_flow(network, pod, flow):
+    for _ in range(MAX_ATTEMPTS):
+        if not (problem := disagreement(network, pod, with_new_port(network, flow))):
+            break
+    assert not problem, f"{flow}\n{problem}"
+
+
+def check_each_kind_of_source(network, text):
+    family = network.family
+    pod = CountedPod([network.parse_rules(text)], network.host(SETTINGS))
+    _, destination = parse_address(POD[family][0])
+    for address in (*SPECIAL_ADDRESSES[family], POD[family][0], CLIENT[family][0], REMOTE[family][0]):
+        _, source = parse_address(address)
+        for interface in ("eth0", "eth1"):
+            check_flow(network, pod, Flow("in", family, "udp", source, destination, 80, interface))
 
 
 @pytest.fixture(scope="module", params=[4, pytest.param(6, marks=pytest.mark.long)])
@@ -59,6 +72,14 @@ def test_rules_as_written_and_as_listed(network, case, count):
     text = table(CASES[case], network.family)
     network.setup(SETTINGS, text)
     check(network, [text, run(network.pod, "nft", "list table inet fuzz")], count)
+
+
+@pytest.mark.slow
+def test_the_reverse_path_of_each_kind_of_source(network):
+    rules = ["fib saddr oif exists counter", "fib saddr . iif oif missing counter"]
+    text = table({"filter hook prerouting priority raw": rules}, network.family)
+    network.setup(SETTINGS, text)
+    check_each_kind_of_source(network, text)
 
 
 def check_shares(network, text):
@@ -91,6 +112,7 @@ def test_iptables_extensions(family):
         text = "*nat\nCOMMIT\n*raw\n" + "".join(f"-A PREROUTING -m {match}\n" for match in matches) + "COMMIT\n"
         network.setup(SETTINGS, text)
         check(network, [text], 40)
+        check_each_kind_of_source(network, text)
     finally:
         network.close()
 
