@@ -88,7 +88,9 @@ def test_a_tunnel_has_distant_clients_only_once_one_has_come(site):
     site.apply_both()
     meshnet.remove(netns=site.home.ref.text)
     assert not lost_replies()
-    with open_socket("tcp", site.container, "", 80) as server, open_socket("tcp", site.visitor, VISITOR[4]) as client:
+    # If the next visit drew this client's port, it would inherit the masqueraded entry in conntrack.
+    client = open_socket("tcp", site.visitor, VISITOR[4], 1024)
+    with client, open_socket("tcp", site.container, "", 80) as server:
         server.listen()
         client.setblocking(False)
         client.connect_ex((PUBLIC[4], PUBLISHED_PORT))
