@@ -162,7 +162,7 @@ class FaultSite:
 
     def _with_cgroup_id(self, text):
         """Loading a rule binds it to the current cgroup, whose id meshnet puts in the comment."""
-        return re.sub(r"(?<=cgroups\.others-)\d+", str(self.cgroup.stat().st_ino), text) if self.cgroup else text
+        return re.sub(r"(?<=:cgroup-)\d+", str(self.cgroup.stat().st_ino), text) if self.cgroup else text
 
     def apply_spec(self, setup):
         """Let meshnet set the box up, and add what it made to ``setup``, so that any part can be changed."""
