@@ -22,7 +22,7 @@ CASES = [
     (f"{EXAMPLES}/backend.yaml", [CLIENT]),
     (f"{EXAMPLES}/gateway.yaml", [GUEST, GUEST, POD, POD]),
     (f"{INTERCEPTIONS}/gateway.yaml", [GUEST]),
-    (f"{EXAMPLES}/udp.yaml", [CLIENT, CLIENT]),
+    (f"{EXAMPLES}/udp.yaml", [CLIENT, POD, POD, CLIENT]),
     (f"{EXAMPLES}/service.yaml", [POD, POD]),
     (f"{INTERCEPTIONS}/service.yaml", [CLIENT, POD]),
     ("--scenario=gateway-proxies", [GUEST, POD]),
