@@ -6,6 +6,7 @@ import selectors
 import socket
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -320,6 +321,20 @@ class RunningPod(contextlib.ExitStack):
             futures = {name: pool.submit(ask, seconds) for name, (ask, _) in requests.items()}
         answers = {name: future.exception() or future.result() for name, future in futures.items()}
         return {name: answer for name, answer in answers.items() if answer != requests[name][1]}
+
+    def wrong_greeting(self, seconds):
+        """Return why a client that waits for a greeting doesn't reach the application, or "".
+
+        A request would complete a handshake whose last ACK was lost, so ``wrong_requests`` can't show that fault.
+        """
+        family = self.setup.families[0]
+        served = self.served
+        deadline = time.monotonic() + seconds
+        with _open(self.pod.client, family, TCP) as sock:
+            sock.settimeout(seconds)
+            sock.connect_ex((POD[family], APP_PORT))
+            wait_until(lambda: self.served > served or time.monotonic() > deadline)
+            return "" if self.served > served else "the application didn't accept a silent client"
 
 
 def _open(namespace, family, kind):

@@ -42,7 +42,8 @@ def test_verify_agrees_with_real_requests(pod, tmp_path, installer, mode, seed):
                 # Rules for rare cases can be missing without harm to these requests.
                 has_losses = bool(result.rules_missing or result.routes_missing)
                 passes = replace(result, rules_missing=(), routes_missing=()).ok
-                wrong = running.wrong_requests(10 if passes else 1)
+                seconds = 10 if passes else 1
+                wrong = running.wrong_requests(seconds) or running.wrong_greeting(seconds)
                 if wrong:
                     agrees = not passes
                 else:
