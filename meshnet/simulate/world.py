@@ -19,6 +19,7 @@ from meshnet.simulate import choices
 from meshnet.simulate.client_lists import ClientLists
 from meshnet.simulate.stack import nat
 from meshnet.simulate.stack.conntrack import Connections
+from meshnet.simulate.stack.route_table import MULTIPATH
 from meshnet.simulate.stack.routing import LINK_LOCAL6, Routing, allows_zero_source
 from meshnet.simulate.stack.sockets import Sockets
 
@@ -167,11 +168,13 @@ class SimulatedKernel:
 
         return test
 
-    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, unicast_only: bool = True) -> bool | None:
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, is_nft: bool = False) -> bool | None:
         link, source = packet.in_interface, packet.source
-        if link == "lo" and packet.tproxy_socket is not None:
-            return None  # newer kernels don't exempt lo once the packet has a socket (nft_fib_can_skip)
-        if link == "lo" or (self.family == 4 and source == 0 and allows_zero_source(packet.destination)):
+        # Newer kernels don't exempt lo once the packet has a socket (nft_fib_can_skip).
+        checks_loopback = is_nft and packet.tproxy_socket is not None
+        if link == "lo" and not checks_loopback:
+            return True
+        if self.family == 4 and source == 0 and allows_zero_source(packet.destination):
             return True
         if self.family == 6 and LINK_LOCAL6.contains(6, source):
             return True
@@ -179,9 +182,11 @@ class SimulatedKernel:
         route = self.routing.find(source, packet.destination, mark, "lo")
         if route is None:
             return False
+        if route.selected_by.endswith(MULTIPATH) and not strict:
+            return True
         if route.kind == "undecided":
             return None
-        kinds = ("unicast",) if unicast_only else ("unicast", "broadcast", "multicast", "anycast")
+        kinds = ("unicast", "broadcast", "multicast", "anycast") if is_nft and self.family == 4 else ("unicast",)
         return route.kind in kinds and (not strict or route.link == link)
 
     def find_socket(self, packet: Packet) -> Sock | None:

@@ -58,7 +58,7 @@ class Simulator(Protocol):
     def list_test(self, access: Any) -> PacketTest:
         """Return a test that reads or changes a list of recent clients. ``access`` is a ``ListAccess``."""
 
-    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, unicast_only: bool = True) -> bool | None:
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, is_nft: bool = False) -> bool | None:
         """Return whether there is a route back to the packet's source, or None if unknown (nft_fib_ipv4.c)."""
 
     def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:

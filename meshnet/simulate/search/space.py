@@ -181,7 +181,7 @@ class MatchedValues:
     def list_test(self, access: Any) -> PacketTest:
         return self.custom_test(access.identity) if access.reads else _placeholder_test
 
-    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, unicast_only: bool = True) -> bool:
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool, is_nft: bool = False) -> bool:
         raise NotImplementedError
 
     def find_socket(self, packet: Packet) -> Sock | None:

@@ -25,6 +25,7 @@ fib saddr type != { local, anycast }
 fib daddr . iif type local
 fib saddr . mark . iif oif missing
 fib saddr oif exists
+th dport != 443
 tcp flags syn
 tcp flags & (syn|ack) == ack
 tcp flags != ack
@@ -53,7 +54,7 @@ CASES = {
     },
     "marks": {
         MANGLE: [
-            "meta mark set th dport map { 80 : 3, 443-9090 : 0x51 }",
+            "meta l4proto { tcp, udp } meta mark set th dport map { 80 : 3, 443-9090 : 0x51 }",
             "meta mark set mark or 0x6 xor 0x3 counter",
             "ct mark set meta mark | 0x100 counter",
             "meta l4proto tcp meta mark set (ct mark & 0xff) << 2 counter",

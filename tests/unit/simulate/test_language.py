@@ -9,7 +9,10 @@ from fractions import Fraction
 
 import pytest
 
+from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.errors import RulesError, RuleSyntaxError
+from meshnet.core.model.routing import unicast_route
+from meshnet.core.model.value import replace
 from meshnet.core.rules.iptables import iptables_rule
 from meshnet.core.rules.iptables.parse import parse_iptables
 from meshnet.core.rules.nftables.nft_ruleset import parse_nftables
@@ -21,7 +24,7 @@ from meshnet.simulate.walk import SimulatedNamespace
 from tests.netns.simulate import language_cases
 from tests.seed import SEED
 from tests.unit.simulate.nft_text import chain, tables
-from tests.unit.simulate.pods import host, inbound_flow, link, outbound_flow, pod, table
+from tests.unit.simulate.pods import REMOTE, host, inbound_flow, link, outbound_flow, pod, table
 
 MANGLE, NAT = "filter hook prerouting priority -150", "nat hook prerouting priority -100"
 HELPERS = "chain logs { limit rate 3/minute return; log; }\nset recent { type ipv4_addr; flags dynamic; }"
@@ -255,3 +258,38 @@ def test_iptables_shortcut_agrees_with_the_full_parser():
     for _ in range(3000):
         text = " ".join(rng.choices(clauses.split("|"), k=rng.randrange(5)))
         assert parsed(iptables_rule.parse_rules, text) == parsed(iptables_rule._parse_any_rule, text), text
+
+
+@pytest.mark.parametrize(
+    ("text", "for_icmp", "for_port_80"),
+    [
+        ("th dport 80 drop", "delivered", "dropped"),
+        ("th dport != 80 drop", "dropped", "delivered"),
+        ("th dport 1-9000 drop", "undecided", "dropped"),
+        ("th dport != 1-9000 drop", "undecided", "delivered"),
+        ("th dport > 1023 drop", "undecided", "delivered"),
+        ("th dport vmap { 1-9000 : drop }", "undecided", "dropped"),
+        ("meta mark set 1 th dport 1-9000 drop", "undecided", "dropped"),
+        ("iifname . th dport { eth0 . 1-9000, lo . 1 } drop", "undecided", "dropped"),
+        ("meta l4proto . th dport { tcp . 1-9000, udp . 1 } drop", "delivered", "dropped"),
+        ("meta l4proto { tcp, udp } th dport != 22 drop", "delivered", "dropped"),
+    ],
+)
+def test_a_port_match_without_a_protocol_also_reads_icmp(text, for_icmp, for_port_80):
+    ping = inbound_flow(port=8, transport="icmp")
+    assert SimulatedNamespace([rules(text)], host()).walk(ping).end == for_icmp
+    assert end(rules(text)) == for_port_80
+
+
+@pytest.mark.parametrize(
+    ("in_nft", "in_iptables", "expected"),
+    [
+        ("fib saddr . iif oif missing", "--invert", "undecided"),
+        ("fib saddr oif missing", "--invert --loose", "delivered"),
+    ],
+)
+def test_a_reverse_path_with_several_next_hops(in_nft, in_iptables, expected):
+    network = replace(host(), routes=(unicast_route(parse_cidr("0.0.0.0/0"), ""),))
+    iptables = parse_iptables(table("raw", f"-A PREROUTING -m rpfilter {in_iptables} -j DROP"), 4)
+    for rule_set in (rules(f"{in_nft} drop"), iptables):
+        assert SimulatedNamespace([rule_set], network).walk(inbound_flow(source=REMOTE)).end == expected

@@ -18,8 +18,10 @@ class ReversePath(Match):
     strict: bool
     uses_mark: bool
     negated: bool = False
-    unicast_only: bool = True
-    """For IPv4, nft also accepts a broadcast route, and iptables doesn't."""
+    is_nft: bool = False
+    """nft and iptables differ for broadcast sources, and for packets on ``lo``."""
+
+    may_be_undecided = True
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         name: tuple[str, ...] = ("a", "strict" if self.strict else "loose", "reverse path check")
@@ -27,7 +29,7 @@ class ReversePath(Match):
             name += ("by mark",)
 
         def test(packet: Packet) -> bool | Unsure:
-            exists = simulator.has_reverse_path(packet, self.strict, self.uses_mark, self.unicast_only)
+            exists = simulator.has_reverse_path(packet, self.strict, self.uses_mark, self.is_nft)
             return Unsure("the route to the source is unknown") if exists is None else exists != self.negated
 
         return simulator.custom_test(name, self.negated, test)

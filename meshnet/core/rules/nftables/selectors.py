@@ -132,7 +132,7 @@ def _aligned_blocks(first: int, last: int) -> Iterator[tuple[int, int]]:
 
 def _fib_matches(inputs: set[str], result: str, text: str, family: Family) -> Key:
     if result in ("oif", "check") and inputs - {"iif", "mark"} == {"saddr"} and text in ("missing", "0", "exists"):
-        return (ReversePath("iif" in inputs, "mark" in inputs, negated=text != "exists", unicast_only=family == 6),)
+        return (ReversePath("iif" in inputs, "mark" in inputs, negated=text != "exists", is_nft=True),)
     if result != "type" or inputs - {"iif"} not in ({"saddr"}, {"daddr"}):
         raise UnknownSyntax
     if text not in ("unspec", "local", "unicast", "broadcast", "multicast", "anycast"):

@@ -33,6 +33,7 @@ from meshnet.core.rules.nftables.lookups import NamedSets, Operand
 from meshnet.core.rules.nftables.nft_rule import JUMPS, VERDICTS, find_parser, split_comment
 from meshnet.core.rules.nftables.numeric import name_constants
 from meshnet.core.rules.nftables.plain import parse_plain_rule
+from meshnet.core.rules.nftables.portless import cover_portless_packets
 from meshnet.core.rules.nftables.selectors import NEVER, TRACKED, Selector
 from meshnet.core.rules.nftables.set_updates import parse_masked_lookup, parse_set_update
 from meshnet.core.rules.parsing import BIT_OPERATORS, NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
@@ -79,10 +80,13 @@ def parse_for_family(text: str, sets: NamedSets, family: Family, line: int = 0, 
         return Rule(*plain, "", line, text, handle)
     words, comment = split_comment(name_constants(_separate_operators(text)))
     parser = _Parser(NftTokens(words, sets.simple), sets, family)
+    items = tuple(parser.items())
+    if "th" in words:
+        items = cover_portless_packets(items)
     matches: list[Match] = []
     steps: list[Match | Target] = []
     passive: Target | None = None
-    for item in parser.items():
+    for item in items:
         is_edit = isinstance(item, PassiveTarget) and item.edit
         if isinstance(item, Target) and item.is_passive and not is_edit:
             passive = passive or item
