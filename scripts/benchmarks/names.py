@@ -106,12 +106,15 @@ def site(network: Network, load: str) -> Iterator[tuple[Namespace, Namespace]]:
 
 @contextlib.contextmanager
 def up(router: Namespace, *arguments: str) -> Iterator[int]:
-    with router.entered():
-        process = subprocess.Popen(module_command("meshnet", "up", *arguments), stdout=subprocess.PIPE, text=True)
-    with process:
+    """Run ``meshnet up`` and yield its pid. Its messages would bury the figures, so only a failed start shows them."""
+    command = module_command("meshnet", "up", *arguments)
+    with tempfile.TemporaryFile("w+") as log:
+        with router.entered():
+            process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
         try:
             if "ready\n" not in (process.stdout or ()):
-                raise RuntimeError("meshnet up has ended")
+                log.seek(0)
+                raise RuntimeError(f"meshnet up has ended:\n{log.read()}")
             yield process.pid
         finally:
             process.terminate()
