@@ -19,7 +19,6 @@ from meshnet.simulate import choices
 from meshnet.simulate.client_lists import ClientLists
 from meshnet.simulate.stack import nat
 from meshnet.simulate.stack.conntrack import Connections
-from meshnet.simulate.stack.route_table import MULTIPATH
 from meshnet.simulate.stack.routing import LINK_LOCAL6, Routing, allows_zero_source
 from meshnet.simulate.stack.sockets import Sockets
 
@@ -182,7 +181,7 @@ class SimulatedKernel:
         route = self.routing.find(source, packet.destination, mark, "lo")
         if route is None:
             return False
-        if route.selected_by.endswith(MULTIPATH) and not strict:
+        if route.is_multipath and not strict:
             return True
         if route.kind == "undecided":
             return None

@@ -29,6 +29,7 @@ class RouteResult:
     source: int | None = None
     selected_by: str = ""
     gateway: int | None = None
+    is_multipath: bool = False
 
     def __str__(self) -> str:
         if self.kind == "undecided":
@@ -47,7 +48,7 @@ def route_result(route: Route) -> RouteResult:
         return RouteResult("undecided", "", route.table, selected_by=reason)
     if route.kind == "unicast" and not route.device:
         reason = f"the route to {route.destination} {MULTIPATH}"
-        return RouteResult("undecided", "", route.table, route.source, reason)
+        return RouteResult("undecided", "", route.table, route.source, reason, is_multipath=True)
     gateway = parse_address(route.gateway)[1] if route.gateway else None
     return RouteResult(route.kind, route.device, route.table, route.source, gateway=gateway)
 

@@ -20,8 +20,8 @@ from meshnet.core.model.routing import (
 from meshnet.core.model.value import replace
 from meshnet.core.rules.packet import Lookup as Lookup
 from meshnet.core.rules.packet import Packet
-from meshnet.simulate.stack.route_table import MULTIPATH, RouteTable, route_result, table_name
 from meshnet.simulate.stack.route_table import RouteResult as RouteResult
+from meshnet.simulate.stack.route_table import RouteTable, route_result, table_name
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
@@ -304,7 +304,7 @@ class Routing:
             in_interface=forward_route.link if forward_route.kind == "unicast" else "lo",
             transport=(protocol, port, source_port) if self.dissects else NO_TRANSPORT,
         )
-        if route is not None and route.selected_by.endswith(MULTIPATH) and link.rp_filter != 1:
+        if route is not None and route.is_multipath and link.rp_filter != 1:
             return replace(route, kind="unicast")  # only the strict check depends on the next hop
         return route
 
