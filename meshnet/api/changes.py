@@ -19,11 +19,11 @@ from meshnet.core.model import arguments
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import MeshnetError, NamespaceError, UsageError
 from meshnet.core.model.host_spec import AnySpec, HostSpec
-from meshnet.core.model.plan import ChangeSet, Plan
+from meshnet.core.model.plan import Plan
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
-from meshnet.core.reconciler.session import CLASH_WARNING, Session
 from meshnet.core.reconciler.session import BackendOption as Backend
+from meshnet.core.reconciler.session import Session
 from meshnet.host import applied_specs
 from meshnet.host import confirm as unconfirmed
 from meshnet.host.backlog import forget_abandoned
@@ -213,11 +213,14 @@ def diff(
     """Return the changes that ``apply`` would make, without making them.
 
     The result is falsy if the namespace already matches the spec, and the other specs that are applied.
-    Without ``spec``, it comes from the ``pod``'s manifest, or else from the applied specs, or else from the rules.
+    A pod matches if it treats every packet as the spec says, even if ``apply`` would write its rules differently.
+    Without ``spec``, it comes from the ``pod``'s manifest, the applied specs, the pod's record, or else its rules.
 
         for difference in meshnet.diff(spec, netns="pod"):
             print("missing" if difference.missing else "unexpected", difference.entry)
     """
+    from meshnet.api.differences import describe_differences
+
     pid = with_container(netns, pid, container)
     arguments.check_choice("backend", backend, BACKENDS)
     finder = SpecFinder(spec, pod)
@@ -228,11 +231,7 @@ def diff(
         update = applied_specs.add_specs(session, spec)
         if refusal := _emptied_list(update, spec):
             session.warn(f"apply would refuse: {refusal.message}")
-        changes = update.changes()
-        if not changes.empty and update.lacks_only_clash_rules():
-            changes = ChangeSet()
-            session.warn(f"the last apply {CLASH_WARNING}")
-        return describe_changes(session, changes)
+        return describe_differences(update)
 
 
 def remove(

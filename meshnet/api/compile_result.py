@@ -16,6 +16,7 @@ from meshnet.core.model.plan import Plan
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.reconcile import steps_for_empty_namespace
+from meshnet.core.reconciler.record import with_record
 from meshnet.core.render.iptables import render_rule
 from meshnet.core.render.nftables import extract_rule_id
 from meshnet.core.render.plan import render
@@ -67,7 +68,7 @@ def compile_for_backend(
         backend = "nftables"
     program = compile_spec(spec, facts)
     program = replace(program, families=tuple(family for family in program.families if family in families))
-    plan = render(program, backend)
+    plan = with_record(render(program, backend), (spec,), replace(facts, families=program.families))
     rules = tuple(_nft_rules(spec, program, plan) if plan.nft else _iptables_rules(spec, program))
     steps = (step for step in steps_for_empty_namespace(plan) if step.family in (*families, "inet"))
     notices: tuple[str, ...] = (

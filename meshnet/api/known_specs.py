@@ -13,6 +13,7 @@ from meshnet.core.model.spec import ALL, Spec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.counters import sum_by_rule_id
+from meshnet.core.reconciler.read_record import RecordError, read_record
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.host.store import read_store
@@ -37,7 +38,7 @@ class KnownSpecs:
 
 
 class SpecFinder:
-    """Takes the specs from the caller's spec or manifest, or else from the store, or else from the rules.
+    """Takes the specs from the caller's spec or manifest, the store, the pod's record, or else the rules.
 
     The caller's files are read at once, so that bad input is reported before a namespace is locked.
     """
@@ -56,6 +57,8 @@ class SpecFinder:
             return _from_manifest(session, *self._manifest)
         if entries := read_store(session.namespace).specs:
             return KnownSpecs(tuple(map(with_origin, entries)), SpecOrigin.STORE)
+        if spec := recorded_spec(session):
+            return KnownSpecs((spec,), SpecOrigin.RECORD, tuple(_uncovered_directions(spec)))
         if spec := spec_of_rules(session):
             return KnownSpecs((spec,), SpecOrigin.RULES, (FROM_RULES, *_uncovered_directions(spec)))
         raise UsageError(f"{NO_SPEC}, and it has no rules from meshnet", hint=NO_SPEC_HINT)
@@ -74,6 +77,16 @@ def with_origin(entry: StoredSpec) -> AnySpec:
         return entry.spec
     source = replace(entry.spec.source, file=entry.path)
     return with_absolute_lists(replace(entry.spec, source=source))
+
+
+def recorded_spec(session: Session) -> Spec | None:
+    """Return the spec in a pod's record, or None. A record that can't be used leaves a notice in the session."""
+    try:
+        record = read_record(session.installed_plan())
+        return record.load_spec() if record else None
+    except RecordError as error:
+        session.warn(f"ignoring the pod's record, because {error}")
+        return None
 
 
 def spec_of_rules(session: Session) -> Spec | None:
@@ -112,7 +125,7 @@ def from_pod_spec(session: Session, spec: Spec) -> KnownSpecs:
 
 def _installed_spec(session: Session) -> Spec | None:
     try:
-        return spec_of_rules(session)
+        return recorded_spec(session) or spec_of_rules(session)
     except UsageError:
         return None
 
@@ -139,7 +152,8 @@ def _with_facts_of_set_up(spec: Spec, installed: Spec | None) -> Spec:
     """Fill in what a manifest leaves to the program that writes the rules: resolvers, the node and the families."""
     if installed is None:
         return spec
-    if spec.inbound.excludes_node and installed.inbound.exclude_sources:
+    # A recorded spec still says "node", and the record's facts have the addresses.
+    if spec.inbound.excludes_node and installed.inbound.exclude_sources and not installed.inbound.excludes_node:
         spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=installed.inbound.exclude_sources))
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
         spec = replace(spec, dns=replace(spec.dns, resolvers=installed.dns.resolvers))

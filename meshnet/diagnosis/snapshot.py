@@ -11,6 +11,7 @@ from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import LookupBypass
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.passed_rules import PassedRule
+from meshnet.core.model.observed.pod_state import PodState
 from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
 from meshnet.core.model.observed.symptom import Symptom
@@ -109,6 +110,8 @@ class Snapshot:
     tun_devices: tuple[TunDevice, ...] = ()
     silent_neighbours: tuple[Neighbour, ...] = ()
     attached: tuple[Attached, ...] = ()
+    pod_state: PodState | None = None
+    namespace_option: str = ""  # selects the namespace in a command of meshnet, such as " --netns pod"
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

@@ -87,9 +87,13 @@ class LoadedRules:
 
 
 def rules_from_spec(
-    spec: AnySpec, families: tuple[Family, ...] = (4, 6), backend: str = "auto", facts: Facts = NO_FACTS
+    spec: AnySpec,
+    families: tuple[Family, ...] = (4, 6),
+    backend: str = "auto",
+    facts: Facts = NO_FACTS,
+    program: Program | None = None,
 ) -> LoadedRules:
-    """Compile a spec and return its rules for analysis.
+    """Compile a spec, unless the caller has its ``program``, and return its rules for analysis.
 
     The rules are rendered and then parsed again, so the simulator sees exactly the text that iptables or nft would
     load. To save time, iptables rules are parsed only for ``families``.
@@ -100,7 +104,7 @@ def rules_from_spec(
     from meshnet.core.render.plan import render
     from meshnet.core.rules.nftables.nft_ruleset import parse_nftables
 
-    program = compile_spec(spec, facts)
+    program = program or compile_spec(spec, facts)
     intent = translate((spec,), facts)
     name = spec.source.file or spec.name
     notes: tuple[str, ...] = (

@@ -69,6 +69,9 @@ class Changes:
 
     ``connections_left`` counts the open connections that don't follow the specs, because they are older. It is None if
     they were not counted. ``connections_reset`` counts those that ``reset_connections`` has ended.
+
+    For a pod, ``diff`` sets ``follows`` if it can tell whether every packet is treated as the spec says. The object is
+    then falsy in spite of any differences. ``mismatch`` says why the pod doesn't follow, or why that is unknown.
     """
 
     namespace: str
@@ -84,6 +87,8 @@ class Changes:
     connections_left: int | None = None
     connections_reset: int = 0
     is_usual_backend: bool = True
+    follows: bool | None = None
+    mismatch: str = ""
 
     def __iter__(self) -> Iterator[Difference]:
         return iter(self.differences)
@@ -92,7 +97,7 @@ class Changes:
         return len(self.differences)
 
     def __bool__(self) -> bool:
-        return bool(self.steps)
+        return bool(self.steps) and not self.follows
 
     def __str__(self) -> str:
         return "\n".join(map(str, self.differences))

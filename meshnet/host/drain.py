@@ -14,6 +14,7 @@ from meshnet.core.kernel import netns
 from meshnet.core.kernel.netlink import conntrack, tracked
 from meshnet.core.kernel.netns import NamespaceRef
 from meshnet.core.model.errors import UsageError
+from meshnet.core.model.plan import without_record
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.conntrack.affected import ConnectionMatcher, connection_matcher, draining_plan
 from meshnet.core.reconciler.kernel_access import EMPTY_PLAN
@@ -43,7 +44,7 @@ def drain(
         tracked.require_listing()  # otherwise no connection would seem to be open
         installed = session.installed_plan()
         matcher = connection_matcher(installed)
-        first_stage = applied_specs.remove_all(session, draining_plan(installed))
+        first_stage = applied_specs.remove_all(session, draining_plan(without_record(installed)))
         confirm.cancel_rollback(session)
         remaining_rules = session.installed_plan()
     deadline = time.monotonic() + timeout

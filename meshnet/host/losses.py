@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from meshnet.core.compiler import earlier
 from meshnet.core.kernel import localnet
 from meshnet.core.kernel.netlink.rtnetlink import read_routing
 from meshnet.core.model.cidr import LOOPBACK
@@ -21,11 +22,9 @@ from meshnet.core.model.routing import (
 )
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.model.value import replace
-from meshnet.core.reconciler.requirements import interceptions, with_written_marks
+from meshnet.core.reconciler.requirements import with_written_rules
 from meshnet.core.reconciler.session import Session
 from meshnet.host.store_format import Stored
-
-LOCALHOST_GUARDS = ("mangle.in.guard.to-localhost", "mangle.in.guard.from-localhost")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +37,15 @@ class Losses:
     def __bool__(self) -> bool:
         return bool(self.rule_ids or self.routes)
 
+    def __and__(self, other: Losses) -> Losses:
+        rule_ids = tuple(rule_id for rule_id in self.rule_ids if rule_id in other.rule_ids)
+        return Losses(rule_ids, tuple(route for route in self.routes if route in other.routes))
+
+
+def find_recorded_losses(plan: Plan, installed: Plan) -> Losses:
+    """Return all that is missing from a plan which this release has written."""
+    return Losses(tuple(_absent_ids(plan, installed)), tuple(_lost_routing(plan, installed)))
+
 
 def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> Losses:
     """Compare the session's namespace with the specs."""
@@ -48,9 +56,7 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
         return Losses()
     known_ids = set(stored.rule_ids or present)
     plan = _compile_as_written(session, specs, known_ids)
-    absent = list(_count_ids(plan) - present)
-    if installed.backends not in ((), plan.backends):  # each backend has its own number of rules for a list
-        absent = [rule_id for rule_id in absent if rule_id.base not in present]
+    absent = _absent_ids(plan, installed)
     if stored.specs:
         lost = [rule_id for rule_id in absent if rule_id.base in known_ids]
     else:
@@ -58,24 +64,21 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
     return Losses(tuple(lost), tuple(_lost_routing(plan, installed)))
 
 
+def _absent_ids(plan: Plan, installed: Plan) -> list[RuleId]:
+    present = _count_ids(installed)
+    absent = list(_count_ids(plan) - present)
+    if installed.backends in ((), plan.backends):
+        return absent
+    return [rule_id for rule_id in absent if rule_id.base not in present]  # each backend has its own number of rules
+
+
 def _compile_as_written(session: Session, specs: Sequence[AnySpec], known_ids: set[RuleId]) -> Plan:
     """Compile the specs as the release that wrote these rules did, with what the kernel was like then."""
-
-    def mismatch(plan: Plan) -> int:
-        return len({rule_id.base for rule_id in _count_ids(plan)} ^ {rule_id.base for rule_id in known_ids})
-
     facts = session.facts
     try:
-        session.facts = replace(
-            with_written_marks(facts, known_ids),
-            has_clash_modules=any(rule_id.is_clash for rule_id in known_ids),
-            serves_localhost_endpoints=not known_ids.isdisjoint(LOCALHOST_GUARDS),
-        )
-        plan = session.compile(specs)
-        if not (mismatch(plan) and interceptions(specs)):
-            return plan
-        session.facts = replace(session.facts, is_before_0_8=True)
-        return min(plan, session.compile(specs), key=mismatch)
+        session.facts = with_written_rules(facts, known_ids)
+        compiler, *_ = earlier.closest_compilers(specs, session.facts_of(specs), known_ids)
+        return session.compile_with(compiler, specs)
     finally:
         session.facts = facts
 

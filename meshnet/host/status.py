@@ -20,7 +20,7 @@ from meshnet.core.model.names import SEAL_DROPS
 from meshnet.core.model.observed.health import Fault
 from meshnet.core.model.observed.lookup_bypass import LookupBypass
 from meshnet.core.model.observed.seal_drops import CAUSES, MEANINGS, count_drops, drop_kind
-from meshnet.core.model.plan import Plan
+from meshnet.core.model.plan import Plan, without_record
 from meshnet.core.model.rule_id import RuleId
 from meshnet.core.model.text import printable
 from meshnet.core.reconciler.conntrack.affected import parsed_rules
@@ -240,7 +240,7 @@ def _concerns(difference: Difference, name: str) -> bool:
 
 def _without_specs(session: Session) -> Status:
     session.changes(())  # raises if rules may hide where they can't be read
-    plan = session.installed_plan()
+    plan = without_record(session.installed_plan())
     count = sum(1 for _ in plan.rules()) + len(plan.routing)
     listening = {(listener.port, listener.transport) for listener in read_listeners(session.namespace).values()}
     proxies = tuple(

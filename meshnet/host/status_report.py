@@ -102,13 +102,15 @@ class SpecStatus:
 class UnstoredRules:
     """Rules of meshnet without a stored spec, such as those of 0.2.0, meshnet-init or the CNI plugin.
 
-    ``summary`` and ``is_complete`` refer to the spec that the rules add up to. The latter is None if there is none.
+    ``summary`` and ``is_complete`` refer to the spec in the pod's record, or else to the spec that the rules add up
+    to. The latter is None if there is neither.
     """
 
     count: int
     proxies: tuple[ProxyStatus, ...]
     summary: tuple[str, ...] = ()
     is_complete: bool | None = None
+    has_record: bool = False
 
     def __str__(self) -> str:
         if self.is_complete is None:
@@ -116,7 +118,8 @@ class UnstoredRules:
             title = f"{self.count} rules and routes have no stored spec: {advice}"
         else:
             state = "in sync" if self.is_complete else "DRIFTED"
-            title = f"a pod (Interception, read from its {self.count} rules and routes): {state}"
+            source = "record" if self.has_record else f"{self.count} rules and routes"
+            title = f"a pod (Interception, read from its {source}): {state}"
         summary = [paragraph(line, "  ") for line in self.summary]
         return "\n".join([title, *summary, *_proxy_lines(self.proxies)])
 

@@ -104,6 +104,7 @@ class Findings:
     the ids of the rules that the kernel has lost, and ``routes_missing`` the lost policy rules and routes.
     ``has_stand_ins`` says that test listeners took the place of a proxy that isn't running.
     ``program_faults`` has what the running programs do against the spec, and ``connections`` the real connections.
+    ``mismatch`` names a packet that a pod's rules treat differently from the spec.
     """
 
     probes: tuple[ProbeResult, ...] = ()
@@ -120,9 +121,10 @@ class Findings:
     program_faults: tuple[ProgramFault, ...] = ()
     connections: tuple[ConnectionResult, ...] = ()
     stages: tuple[StageResult, ...] = ()
+    mismatch: str = ""
 
     def has_failures(self) -> bool:
-        if self.rules_missing or self.routes_missing or self.program_faults:
+        if self.rules_missing or self.routes_missing or self.program_faults or self.mismatch:
             return True
         if any(connection.status is Status.FAILED for connection in self.connections):
             return True

@@ -51,7 +51,7 @@ def listener_configs(
     def add(name: Disposition, transport: Transport, port: int, transparent: bool = False) -> None:
         configs.setdefault((transport, port), ListenerConfig(name, family, transport, port, transparent))
 
-    if spec.inbound.active:
+    if spec.inbound.active or spec.inbound.redirects_own_pod_like_istio:
         for port in range(spec.inbound.port.first, spec.inbound.port.last + 1):
             add("inbound-proxy", "tcp", port, transparent=spec.inbound.mode == "tproxy")
     for port, _ in spec.inbound.udp_listeners:

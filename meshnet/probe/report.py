@@ -73,6 +73,8 @@ def _describe_failure(result: Findings) -> str:
         return f"{_symptom(connections[0].kind)}: on port {connections[0].port}, {connections[0].problem}"
     if probes:
         return "some traffic does not go where the spec says"
+    if result.mismatch and not (result.rules_missing or result.routes_missing):
+        return result.mismatch
     if not result.probes:
         return "nothing was tested, because no rule of the spec can be probed here"
     return "the probes get through, but a rule or route is missing, so other traffic may not"
@@ -139,8 +141,10 @@ def _firewall_lines(result: Findings) -> Iterator[str]:
 
 
 def _loss_lines(result: Findings) -> Iterator[str]:
-    is_pod = result.spec_origin in (SpecOrigin.MANIFEST, SpecOrigin.RULES)
+    is_pod = result.spec_origin in (SpecOrigin.MANIFEST, SpecOrigin.RECORD, SpecOrigin.RULES)
     remedy = "recreate the pod" if is_pod else "apply the spec again"
+    if result.mismatch and result.mismatch != first_line(result):
+        yield f"failed: {result.mismatch}"
     for kind, lost in (("the rule {}", result.rules_missing), ("`{}`", result.routes_missing)):
         if lost:
             others = f" and {len(lost) - 1} more" if len(lost) > 1 else ""

@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from meshnet.api.verify_stages.target import Target
+from meshnet.core.compiler.earlier import LOCALHOST_GUARDS
 from meshnet.core.kernel.process.run import find_program
 from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.spec import Spec
 from meshnet.host.health.supervised import connect_workers
-from meshnet.host.losses import LOCALHOST_GUARDS
 from meshnet.probe.checks.own_proxy import check_proxy
 from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.live import UNREACHED, verify_by_tracing

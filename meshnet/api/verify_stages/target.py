@@ -19,10 +19,12 @@ from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.model.value import replace
+from meshnet.core.reconciler.record import pod_spec
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.diagnosis.conversations.capture_rules import proxy_target, target_ports
 from meshnet.diagnosis.observe.active_rules import ActiveRules
+from meshnet.diagnosis.observe.agreement.changed_facts import report_changed_facts
 from meshnet.diagnosis.observe.namespace import read_namespace
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host import applied_specs
@@ -70,6 +72,8 @@ class Target:
         self.notices: list[str] = []
 
         self.specs = self._active_specs()
+        self.pod_spec = pod_spec(self.specs)
+        self._use_record()
         self.facts = session.facts_of(self.specs)
         self.policy = compile_policy(self.specs, self.facts)
         self.own_intent = translate((spec,), self.facts)
@@ -132,6 +136,16 @@ class Target:
         except StoreError as error:  # packets can still be sent
             self.notices.append(f"assuming that no other spec is applied: {error.message}")
             return (self.spec,)
+
+    def _use_record(self) -> None:
+        """Probe a pod under the facts that its rules were written for, and note those that have changed."""
+        if self.pod_spec is None:
+            return
+        earlier_notices = list(self.session.notices)
+        with suppress(MeshnetError):  # the stage "rules" reports what can't be read
+            self.session.use_record()
+        report_changed_facts(self.session, self.pod_spec)
+        self.notices += [notice.text for notice in self.session.notices if notice not in earlier_notices]
 
     def _find_drift(self) -> tuple[str, ...] | None:
         """Return how the namespace differs from the specs, or None if that is unknown."""

@@ -143,10 +143,11 @@ def _await_confirmation(
 def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) -> int:
     """Show the differences between SPEC and a network namespace.
 
-    Without SPEC or --pod, diff uses the applied specs, or else the spec that a pod's rules add up to.
+    Without SPEC or --pod, diff uses the applied specs, or else a pod's record, or else its rules.
 
     Lines that start with + are missing from the namespace, and lines that start with - should not be there. The other
     applied specs stay, as with `apply`. The exit code is 1 if there are differences, and 3 if the rules can't be read.
+    It is 0 for a pod that treats every packet as the spec says, even if some lines differ.
 
     \b
     Examples:
@@ -155,13 +156,19 @@ def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) ->
     """
     changes = meshnet.diff(spec, **options)
     _print_notices(changes, verbose=verbose)
-    output.print_result(
-        changes,
-        output_format,
-        output.colour_diff(changes) if changes else output.colour_success("in sync"),
-        in_sync=not changes,
-    )
+    if changes.mismatch:
+        output.print_notes([changes.mismatch])
+    output.print_result(changes, output_format, _diff_text(changes), in_sync=not changes)
     return EXIT_NEGATIVE if changes else EXIT_OK
+
+
+def _diff_text(changes: Changes) -> str:
+    if changes:
+        return output.colour_diff(changes)
+    if not changes.differences:
+        return output.colour_success("in sync")
+    answer = output.colour_success("in sync: the pod follows the spec, although apply would change these lines")
+    return f"{answer}\n{output.colour_diff(changes)}"
 
 
 @click.command()

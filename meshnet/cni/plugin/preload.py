@@ -43,6 +43,8 @@ import meshnet.core.reconciler.managed_rules
 import meshnet.core.reconciler.mode_switch
 import meshnet.core.reconciler.nft_observe
 import meshnet.core.reconciler.nft_reconcile
+import meshnet.core.reconciler.read_record
+import meshnet.core.reconciler.record
 import meshnet.core.reconciler.restorable
 import meshnet.core.reconciler.unreadable
 import meshnet.core.render.ipset
@@ -52,4 +54,5 @@ import meshnet.core.render.rewrite
 import meshnet.core.rules.contexts
 import meshnet.core.rules.fields
 import meshnet.core.rules.terminating
+import meshnet.core.spec.load
 import meshnet.core.spec.warnings  # noqa: F401

@@ -119,6 +119,10 @@ class Draft:
         """Return a chain's rules so far, for a pass that edits them."""
         return self._chains.setdefault(chain, [])
 
+    def chains(self) -> list[list[SpecRule]]:
+        """Return the rules so far of every chain, for editing."""
+        return list(self._chains.values())
+
     def add_to_hook(
         self,
         table: TableName,

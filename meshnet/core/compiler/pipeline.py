@@ -6,8 +6,8 @@ profile selects which compiler passes run. The passes are imported on demand to 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, TypeAlias
 
 from meshnet.core.compiler.draft import Draft
 from meshnet.core.model.cidr import Family
@@ -21,6 +21,8 @@ from meshnet.core.rules.program import Program
 if TYPE_CHECKING:
     from meshnet.core.compiler.intent.policy import Policy
     from meshnet.core.model.host_spec import AnySpec, HostSpec
+
+Compiler: TypeAlias = "Callable[[Sequence[AnySpec], Facts], Program]"
 
 
 def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:
@@ -79,8 +81,7 @@ def translate(specs: Sequence[AnySpec], facts: Facts) -> Intent:
     Raises SpecError if they can't be combined, or if ``facts`` lacks something that they refer to.
     """
     spec, families, hosts = _by_kind(specs, facts)
-    can_avoid_marks = spec is not None and spec.profile == "meshnet" and not facts.is_before_0_8
-    avoids_marks = can_avoid_marks and bool(facts.avoids_marks)
+    avoids_marks = spec is not None and spec.profile == "meshnet" and bool(facts.avoids_marks)
     if spec and spec.is_only_a_sidecar and not hosts:
         return Intent(spec.name, families, spec, families, avoids_marks=avoids_marks)
     from meshnet.core.compiler.intent.combine import combine

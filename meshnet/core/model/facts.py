@@ -39,8 +39,6 @@ class Facts:
     ``reply_links``: the state of each of ``routing.replyInterfaces``.
     ``rule_priority``: for policy rules. On a host, it precedes a VPN that would take all traffic.
     ``routes_by_port``: an IPv4 policy rule makes the kernel read the ports of a packet for every route lookup.
-    ``zones_tcp_queries``: give DNS over TCP a conntrack zone as 0.2.0 did, only to recognise its rules.
-    ``serves_localhost_endpoints``: false leaves out those rules for Istio's proxy, only to recognise 0.6.0's pods.
     ``has_clash_modules``: whether the kernel can load the rules against the port clash. Assumed until loading fails.
     ``has_exit``: false for a sandbox, which no packet can leave, so that it needs no seal.
     ``attached``: the networks on the host's interfaces, or None if they have not been read.
@@ -49,7 +47,6 @@ class Facts:
     ``has_docker_bridge``: Docker's default bridge exists, so Docker may guard its containers' addresses.
     ``rewrites_addresses``: the backend and the kernel can change an address without NAT. See ``spoof_guards.py``.
     ``avoids_marks``: a sysctl breaks the arriving connections that have a mark. None means that it has not been read.
-    ``is_before_0_8``: write a pod's rules as 0.7.0 did, only to recognise them.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -66,7 +63,6 @@ class Facts:
     gids: tuple[tuple[str, int], ...] = ()
     missing_cgroups: tuple[str, ...] = ()
     rule_families: tuple[Family, ...] = (4, 6)
-    zones_tcp_queries: bool = False
     rule_priority: int = RULE_PRIORITY
     routes_by_port: bool = False
     reply_links: tuple[ReplyLink, ...] = ()
@@ -74,12 +70,10 @@ class Facts:
     has_exit: bool = True
     attached: tuple[AttachedNetwork, ...] | None = None
     log_groups: tuple[int, ...] = ()
-    serves_localhost_endpoints: bool = True
     vpn_marks: tuple[Mark, ...] = ()
     has_docker_bridge: bool = False
     rewrites_addresses: bool = False
     avoids_marks: bool | None = None
-    is_before_0_8: bool = False
 
     @property
     def node_addresses_notice(self) -> str:

@@ -14,6 +14,8 @@ CHAIN_PREFIX = "MESHNET_"
 
 LAST_NAT_CHAIN = f"{CHAIN_PREFIX}LAST"
 PROXY_ZONE_CHAIN = f"{CHAIN_PREFIX}ZONE"
+RECORD_CHAIN = f"{CHAIN_PREFIX}RECORD"
+NFT_RECORD_CHAIN = "meshnet_record"
 """Gives the datagrams of a ``Host``'s proxy their conntrack zone, after other programs' NOTRACK rules."""
 
 ISTIO_PREFIX = "ISTIO_"

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.hooks import Hook, TableName
+from meshnet.core.model.names import NFT_RECORD_CHAIN, RECORD_CHAIN
 from meshnet.core.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 from meshnet.core.model.text import printable
-from meshnet.core.model.value import rare_value
+from meshnet.core.model.value import rare_value, replace
 
 if TYPE_CHECKING:
     from meshnet.core.model.nft import NftTable
@@ -253,6 +254,20 @@ class ReusablePlan:
     circumstances: str
     adopting: bool = False
     names_node: bool = False
+
+
+def without_record(plan: Plan) -> Plan:
+    """Return a plan without the chain of a pod's record. A chain of that name with a hook is something else."""
+    tables = []
+    for table in plan.tables:
+        chains = tuple(chain for chain in table.chains if chain.name != RECORD_CHAIN)
+        if chains or table.entries:
+            tables.append(replace(table, chains=chains))
+    nft_tables = []
+    for nft_table in plan.nft:
+        others = (chain for chain in nft_table.chains if chain.name != NFT_RECORD_CHAIN or chain.base_declaration)
+        nft_tables.append(replace(nft_table, chains=tuple(others)))
+    return replace(plan, tables=tuple(tables), nft=tuple(nft_tables))
 
 
 def label_diff_line(line: str, label: str) -> str:

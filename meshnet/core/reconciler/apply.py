@@ -13,7 +13,7 @@ from meshnet.core.kernel import debug
 from meshnet.core.kernel.process.tasks import run_task
 from meshnet.core.model.errors import MeshnetError, ToolError
 from meshnet.core.model.notice import Notice
-from meshnet.core.model.plan import ChangeSet, Observed, Plan, Traits
+from meshnet.core.model.plan import ChangeSet, Observed, Plan, Traits, without_record
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.kernel_access import KernelAccess
 from meshnet.core.reconciler.reconcile import reconcile
@@ -42,6 +42,14 @@ def pending_changes(kernel: KernelAccess, plan: Plan, transaction: Transaction =
     observed = kernel.observe(plan)
     transaction.check(observed.managed, plan)
     return _compute_changes(kernel, plan, observed)
+
+
+def differences_from(kernel: KernelAccess, plan: Plan, transaction: Transaction = RULES_ONLY) -> ChangeSet:
+    """Like ``pending_changes``, but without a pod's record, which no packet sees."""
+    observed = kernel.observe(plan)
+    transaction.check(observed.managed, plan)
+    observed = replace(observed, managed=without_record(observed.managed))
+    return _compute_changes(kernel, without_record(plan), observed)
 
 
 def apply(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.core.kernel.release import kernel_has_ipv6 as kernel_has_ipv6
@@ -66,6 +66,25 @@ def ipv4_only(facts: Facts) -> Facts:
 def with_written_marks(facts: Facts, rule_ids: Iterable[RuleId]) -> Facts:
     """Return facts that avoid marks only if these rules do. The sysctls may have changed since they were written."""
     return replace(facts, avoids_marks=any(rule_id.is_unmarked_capture for rule_id in rule_ids))
+
+
+def with_written_rules(facts: Facts, rule_ids: Collection[RuleId]) -> Facts:
+    """Return the facts that rules without a record show: whether they avoid marks, and prevent the port clash."""
+    has_clash_rules = any(rule_id.is_clash for rule_id in rule_ids)
+    return replace(with_written_marks(facts, rule_ids), has_clash_modules=has_clash_rules)
+
+
+def with_recorded(facts: Facts, recorded: Facts) -> Facts:
+    """Return ``facts`` as they were when a pod's rules were written. A family that is gone since needs no rules."""
+    families = tuple(family for family in recorded.families if family in facts.families)
+    facts = replace(
+        facts,
+        families=families or recorded.families,
+        has_clash_modules=recorded.has_clash_modules,
+        avoids_marks=recorded.avoids_marks,
+        node_from=recorded.node_from or facts.node_from,
+    )
+    return with_remembered(facts, recorded)
 
 
 def with_remembered(facts: Facts, remembered: Facts) -> Facts:

@@ -33,14 +33,16 @@ from meshnet.core.model.plan import ChangeSet, Plan, Receipt, ReusablePlan
 from meshnet.core.model.routing import is_early_demux_marker, protect_from_networkd
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler import requirements
-from meshnet.core.reconciler.apply import RULES_ONLY, Transaction, apply, pending_changes
+from meshnet.core.reconciler.apply import RULES_ONLY, Transaction, apply, differences_from, pending_changes
 from meshnet.core.reconciler.kernel_access import KernelAccess, create_kernel_access
 from meshnet.core.reconciler.kernel_access import xtables_adapter as xtables_adapter
 
 if TYPE_CHECKING:
+    from meshnet.core.compiler.pipeline import Compiler
     from meshnet.core.model.host_spec import AnySpec
     from meshnet.core.model.spec import Spec
     from meshnet.core.reconciler.counters import Counters
+    from meshnet.core.reconciler.read_record import Record
 
     Specs = AnySpec | Sequence[AnySpec]
 
@@ -64,6 +66,7 @@ class Session:
     ``facts`` holds the properties of the namespace that affect the rules, such as its IP families and DNS resolvers.
     ``notices`` collects the notes and warnings about everything that is done in the session.
     ``remembered`` holds what names stood for when other specs were applied, and overrules new lookups.
+    ``recorded`` holds the facts in a pod's record, once a reader has called ``use_record``. They overrule ``facts``.
     ``on_reusable_plan``, if set, learns of each ``apply`` that another pod with the same spec can ``repeat``.
 
     The methods take one spec, or all specs of the namespace: they replace every rule of meshnet, and store nothing.
@@ -103,6 +106,7 @@ class Session:
         self.namespace_ref = namespace_ref
         self.notices: list[Notice] = []
         self.remembered = Facts()
+        self.recorded: Facts | None = None
         self.on_reusable_plan: Callable[[ReusablePlan], None] | None = None
         self._last_plan: tuple[object, Plan] | None = None
         self._requested_backend: BackendOption = backend
@@ -154,27 +158,30 @@ class Session:
 
     def changes(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return how the namespace differs from the specs. Raises UnknownStateError if its rules can't be read."""
+        return self.changes_to(self.compile(specs), transaction)
+
+    def changes_to(self, plan: Plan, transaction: Transaction = RULES_ONLY) -> ChangeSet:
+        """Do the same for a plan. A pod's record is left out, because no packet sees it."""
         from meshnet.core.reconciler.unreadable import iptables_problems, require_readable
 
-        plan = self.compile(specs)
-        changes = pending_changes(self.kernel, plan, transaction)
+        changes = differences_from(self.kernel, plan, transaction)
         # Rules that seem to be missing may be in a backend that auto-detection couldn't read.
         any_backend = self._requested_backend == "auto" and bool(changes.differences)
         problems = iptables_problems(self._family_states, plan, any_backend=any_backend, only_own=True)
         require_readable([*self.kernel.unlisted_tables, *problems])
         return self._collect_notices(changes)
 
-    def lacks_only_clash_rules(self, spec: Spec) -> bool:
-        """Return whether the namespace has exactly the spec's other rules, as 0.2.0 or a smaller kernel has them."""
-        if spec.profile == "istio":
-            return False
-        facts = replace(self._facts_for((spec,)), has_clash_modules=False, zones_tcp_queries=True)
-        plans = set()
-        for is_before_0_8 in (False, True):
-            plan = self._build_plan((spec,), replace(facts, is_before_0_8=is_before_0_8))
-            without_marker = tuple(entry for entry in plan.routing if not is_early_demux_marker(entry))
-            plans |= {plan, replace(plan, routing=without_marker)}
-        return any(not pending_changes(self.kernel, candidate).differences for candidate in plans)
+    def use_record(self, installed: Plan | None = None) -> Record | None:
+        """Return the pod's record, and compile with its facts from now on. One that can't be used gets a warning."""
+        from meshnet.core.reconciler.read_record import RecordError, read_record
+
+        try:
+            record = read_record(self.installed_plan() if installed is None else installed)
+        except RecordError as error:
+            self.warn(f"ignoring the pod's record, because {error}")
+            record = None
+        self.recorded = record.facts if record else None
+        return record
 
     def preview(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""
@@ -287,6 +294,11 @@ class Session:
         specs = requirements.as_tuple(specs)
         return self._build_plan(specs, self._facts_for(specs))
 
+    def compile_with(self, compiler: Compiler, specs: Specs) -> Plan:
+        """Like ``compile``, but with another function for the rules, such as an earlier release's, and no record."""
+        specs = requirements.as_tuple(specs)
+        return self._plan_with_routing(specs, self._facts_for(specs), compiler)
+
     def resolve(self, spec: Spec) -> tuple[Spec, tuple[Family, ...]]:
         """Return the spec with its namespace-dependent defaults filled in, and the IP families that need rules."""
         from meshnet.core.compiler.pipeline import resolve
@@ -294,6 +306,13 @@ class Session:
         return resolve(spec, self.facts_of(spec))
 
     def facts_of(self, specs: Specs) -> Facts:
+        """Return the facts to compile the specs with: the current ones, unless they are recorded or remembered."""
+        facts = self.current_facts(specs)
+        if self.recorded is not None:
+            facts = requirements.with_recorded(facts, self.recorded)
+        return requirements.with_remembered(facts, self.remembered)
+
+    def current_facts(self, specs: Specs) -> Facts:
         """Return ``facts``, after adding those that only some specs need, such as the node's IP addresses."""
         specs = requirements.as_tuple(specs)
         interceptions = requirements.interceptions(specs)
@@ -306,7 +325,7 @@ class Session:
         facts = requirements.with_remembered(self.facts, self.remembered)
         if any(spec.inbound.excludes_node for spec in interceptions) and not facts.node:
             self._add_node_addresses()
-        return requirements.with_remembered(self.facts, self.remembered)
+        return self.facts
 
     def _add_mark_sysctls(self) -> None:
         if self.facts.avoids_marks is None:
@@ -316,7 +335,7 @@ class Session:
         from meshnet.core.kernel.node import with_node_addresses
 
         self.facts = with_node_addresses(self.facts, self._node_netlink)
-        if self.facts.node:
+        if self.facts.node and self.recorded is None:
             self.note(self.facts.node_addresses_notice)
 
     def prefer_backend(self, backend: Backend, reason: str) -> None:
@@ -431,13 +450,24 @@ class Session:
             )
         key = (specs, facts, self.backend)
         if self._last_plan is None or self._last_plan[0] != key:
-            plan = self._plan_with_routing(specs, facts) if specs else Plan()
+            plan = self._plan_with_record(specs, facts) if specs else Plan()
             self._last_plan = (key, plan)
         return self._last_plan[1]
 
-    def _plan_with_routing(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+    def _plan_with_record(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+        from meshnet.core.compiler.pipeline import compile_specs
+
+        plan = self._plan_with_routing(specs, facts, compile_specs)
+        is_istio = any(spec.profile == "istio" for spec in requirements.interceptions(specs))
+        if is_istio or is_gvisor():  # gVisor has no comments
+            return plan
+        from meshnet.core.reconciler.record import with_record
+
+        return with_record(plan, specs, facts)
+
+    def _plan_with_routing(self, specs: tuple[AnySpec, ...], facts: Facts, compiler: Compiler) -> Plan:
         """Compile specs, and keep systemd-networkd from deleting their routes."""
-        plan = self._compile_for_backend(specs, facts)
+        plan = self._compile_for_backend(specs, facts, compiler)
         if plan.routing and runs_systemd():
             routes_replies = any(spec.routing.reply_via or spec.routing.reply_interfaces for spec in specs)
             use_next_hops = routes_replies and needs_next_hops()
@@ -448,9 +478,8 @@ class Session:
             self.note(NO_IPV6_ROUTES)
         return plan
 
-    def _compile_for_backend(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+    def _compile_for_backend(self, specs: tuple[AnySpec, ...], facts: Facts, compiler: Compiler) -> Plan:
         """Compile and render specs, with the workarounds for gVisor, a missing ipset and early demux."""
-        from meshnet.core.compiler.pipeline import compile_specs
         from meshnet.core.render.iptables import has_long_lists
         from meshnet.core.render.plan import render
 
@@ -458,7 +487,7 @@ class Session:
             from meshnet.core.kernel.host_facts import may_rewrite_addresses
 
             facts = replace(facts, rewrites_addresses=may_rewrite_addresses(self._namespace))
-        program = compile_specs(specs, facts)
+        program = compiler(specs, facts)
         if self._insert_first:
             program = replace(program, entries=tuple(replace(entry, first=True) for entry in program.entries))
         if is_gvisor():

@@ -24,6 +24,7 @@ from meshnet.diagnosis.doctor.checks.lost_rules import with_lost_rules
 from meshnet.diagnosis.doctor.checks.low_ports import check_low_ports
 from meshnet.diagnosis.doctor.checks.marks import check_marks
 from meshnet.diagnosis.doctor.checks.passed_rules import check_passed_rules
+from meshnet.diagnosis.doctor.checks.pod_state import with_pod_state
 from meshnet.diagnosis.doctor.checks.seal import check_seal
 from meshnet.diagnosis.doctor.checks.server_first import check_server_first
 from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
@@ -108,6 +109,9 @@ def diagnose_snapshot(
     meets_own_rule = any(finding.severity == "error" and finding.kind == "half-rules" for finding in findings)
     if snapshot.lost_rules and (meets_own_rule or not snapshot.symptom):
         findings = with_lost_rules(findings, snapshot.lost_rules)
+    if snapshot.pod_state:
+        is_asked = snapshot.symptom is not None
+        findings = with_pod_state(findings, snapshot.pod_state, snapshot.namespace_option, is_asked=is_asked)
     diagnosis = replace(_build_diagnosis(snapshot, verdicts, findings, thorough), setup=_describe_setup(verdicts))
     traffic_map = build_map([verdict.survey for verdict in verdicts if with_map])
     return with_containers(replace(diagnosis, map=traffic_map), publications)

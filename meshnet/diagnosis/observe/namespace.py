@@ -19,6 +19,7 @@ from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import MAX_BYPASSES, LookupBypass
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.passed_rules import PassedRule, unchecked
+from meshnet.core.model.observed.pod_state import PodState
 from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.diagnosis.cgroups import Cgroups, with_stale_cgroups
@@ -36,6 +37,7 @@ from meshnet.diagnosis.observe.container_host import TUNNEL_KINDS, read_containe
 from meshnet.diagnosis.observe.host import conntrack_usage, read_network_config
 from meshnet.diagnosis.observe.lost_rules import read_lost_rules
 from meshnet.diagnosis.observe.missing_interfaces import missing_interfaces
+from meshnet.diagnosis.observe.pod_state import read_pod_state
 from meshnet.diagnosis.observe.processes import Programs, add_envoy, add_envoy_file
 from meshnet.diagnosis.observe.proxies import unwrap
 from meshnet.diagnosis.observe.proxies.discover import add_proxy_configurations
@@ -53,6 +55,7 @@ from meshnet.host.user_files import File
 
 MAX_ATTACHED = 8
 MAX_SILENT_NEIGHBOURS = 1000
+NAMESPACE_OPTIONS = {"current": "", "name": " --netns {}", "path": " --netns {}", "pid": " --pid {}"}
 COMMAND_PREFIXES = {"current": "", "pid": "nsenter -t {} -n ", "name": "ip netns exec {} ", "path": "nsenter --net={} "}
 
 
@@ -124,6 +127,7 @@ class Observation:
     tun_devices: tuple[TunDevice, ...] = ()
     silent_neighbours: tuple[Neighbour, ...] = ()
     attached: tuple[AttachedObservation, ...] = ()
+    pod_state: PodState | None = None
 
 
 def observe_namespace(
@@ -171,6 +175,7 @@ def observe_namespace(
         first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
         tun_devices=_tun_devices(dumps, programs),
+        pod_state=read_pod_state(namespace, stored, dumps),
         silent_neighbours=read_silent_neighbours(
             namespace, {attempt.family for attempt in programs.traffic if attempt.has_failed}
         ),
@@ -261,6 +266,8 @@ def to_snapshot(observation: Observation) -> Snapshot:
         cgroups=observation.cgroups,
         traffic=programs.traffic,
         lost_rules=observation.lost_rules,
+        pod_state=observation.pod_state,
+        namespace_option=NAMESPACE_OPTIONS[ref.kind].format(shlex.quote(ref.text)),
         container_host=observation.container_host,
         wireguard=observation.wireguard,
         stored_listeners=observation.stored_listeners,

@@ -2,10 +2,12 @@
 
 import socket
 import threading
+from functools import partial
 
 import pytest
 
 import meshnet
+from meshnet.core.compiler.earlier import Release, compile_as
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.value import replace
@@ -32,8 +34,8 @@ def apply(pod, text, backend):
 
 def apply_as_0_7(pod, text, backend):
     with Session(namespace_ref(pod.name), backend) as session:
-        session.facts = replace(session.facts, is_before_0_8=True)
-        session.apply_plan(replace(session.compile(spec(text)), traits=None))
+        plan = session.compile_with(partial(compile_as, Release.V0_7), spec(text))
+        session.apply_plan(replace(plan, traits=None))
 
 
 def lose_rules(pod, text, backend):

@@ -130,8 +130,7 @@ class _Chains:
             # Since mangle, another program may have changed the mark that identifies the proxy.
             self._add(chain, "judged", [HasLabel(labels.SEEN), lacks_label(labels.SEALED)], Return(), origin)
         # Without a seal, this would let a connection that conntrack has forgotten past the proxy.
-        may_exempt = self._spec.is_sealed or self._draft.facts.is_before_0_8
-        if may_exempt and not self._spec.takes_open_connections:
+        if self._spec.is_sealed and not self._spec.takes_open_connections:
             self._add(chain, "mid-stream", [*MID_STREAM], Return(), origin)
 
     def _exemption(self, capture: Capture) -> Target:

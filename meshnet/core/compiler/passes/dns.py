@@ -19,12 +19,12 @@ from meshnet.core.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, Draft
 from meshnet.core.model.cidr import LOOPBACK, Family
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import ZONE_CAPTURED
-from meshnet.core.model.ports import PortRange, Transport
+from meshnet.core.model.ports import PortRange
 from meshnet.core.rules.extensions.addresses import Address, destination
 from meshnet.core.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.core.rules.extensions.nat import redirect_to
 from meshnet.core.rules.extensions.ports import destination_ports, source_ports
-from meshnet.core.rules.extensions.protocol import TRANSPORTS
+from meshnet.core.rules.extensions.protocol import TRANSPORTS, UDP
 from meshnet.core.rules.extensions.track import zone
 from meshnet.core.rules.extensions.verdicts import Return
 from meshnet.core.rules.match import Match
@@ -35,9 +35,7 @@ def assign_reply_zone(draft: Draft) -> None:
     if not captures_dns(draft.spec):
         return
     from_proxy = source_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
-    for transport in _zoned_transports(draft):
-        matches: list[Match] = [TRANSPORTS[transport], from_proxy]
-        draft.add(("raw", OUTPUT_CHAIN), f"out.dns.answer-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
+    draft.add(("raw", OUTPUT_CHAIN), "out.dns.answer-udp", [UDP, from_proxy], zone(ZONE_CAPTURED), "dns.port")
 
 
 def exclude_sidecar(draft: Draft) -> None:
@@ -52,8 +50,7 @@ def assign_query_zone(draft: Draft) -> None:
     """Put the application's queries in the capture zone. This must run after the exclusion passes."""
     if not captures_dns(draft.spec) or excludes_all_processes(draft.spec):
         return
-    for transport in _zoned_transports(draft):
-        _add_proxy_port_zone_rule(draft, transport)
+    _add_proxy_port_zone_rule(draft)
     _add_zone_rules(draft, OUTPUT_CHAIN, "out")
 
 
@@ -73,25 +70,19 @@ def capture_guests(draft: Draft) -> None:
 
 def _add_zone_rules(draft: Draft, chain: str, id_prefix: str) -> None:
     """Add rules to ``chain`` in the raw table that assign captured DNS queries to the capture zone."""
-    for transport in _zoned_transports(draft):
-        for family, to_resolvers in resolver_matches(draft):
-            query: list[Match] = [*to_resolvers, TRANSPORTS[transport], TO_DNS_PORT]
-            rule_id = f"{id_prefix}.dns.query-{transport}"
-            draft.add(("raw", chain), rule_id, query, zone(ZONE_CAPTURED), "dns.capture", family)
+    for family, to_resolvers in resolver_matches(draft):
+        query: list[Match] = [*to_resolvers, UDP, TO_DNS_PORT]
+        draft.add(("raw", chain), f"{id_prefix}.dns.query-udp", query, zone(ZONE_CAPTURED), "dns.capture", family)
 
 
-def _add_proxy_port_zone_rule(draft: Draft, transport: Transport) -> None:
+def _add_proxy_port_zone_rule(draft: Draft) -> None:
     """Add a capture zone rule for queries that are addressed to the DNS proxy's own port instead of port 53.
 
     All of the proxy's replies are in the capture zone, and conntrack needs a query and its reply in the same zone.
     """
     port = destination_ports((PortRange(draft.spec.dns.port, draft.spec.dns.port),))
-    matches: list[Match] = [TO_LOOPBACK_INTERFACE, TRANSPORTS[transport], port]
-    draft.add(("raw", OUTPUT_CHAIN), f"out.dns.direct-{transport}", matches, zone(ZONE_CAPTURED), "dns.port")
-
-
-def _zoned_transports(draft: Draft) -> tuple[Transport, ...]:
-    return DNS_TRANSPORTS if draft.facts.zones_tcp_queries else ("udp",)
+    matches: list[Match] = [TO_LOOPBACK_INTERFACE, UDP, port]
+    draft.add(("raw", OUTPUT_CHAIN), "out.dns.direct-udp", matches, zone(ZONE_CAPTURED), "dns.port")
 
 
 def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -> None:

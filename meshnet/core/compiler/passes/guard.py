@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from meshnet.core.compiler.common import interface_rule_labels, replies_from_localhost
 from meshnet.core.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
-from meshnet.core.compiler.passes.routes import serves_localhost_endpoints
 from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.hooks import PREROUTING_TABLES
 from meshnet.core.model.routing import LocalAddress
 from meshnet.core.rules.extensions.addresses import destination, source
 from meshnet.core.rules.extensions.conntrack import in_state
 from meshnet.core.rules.extensions.interfaces import Interface
-from meshnet.core.rules.extensions.protocol import TCP
-from meshnet.core.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.core.rules.extensions.verdicts import Drop, Return
 from meshnet.core.rules.match import Match
 
@@ -56,7 +53,7 @@ def _protect_loopback_network(draft: Draft) -> None:
     """
     if replies_from_localhost(draft.spec):
         spec_field = "inbound.connectTo"
-    elif serves_localhost_endpoints(draft):
+    elif draft.spec.inbound.may_have_localhost_endpoints:
         spec_field = "inbound.originalSource"
     else:
         return
@@ -74,21 +71,6 @@ def exclude_interfaces(draft: Draft) -> None:
     for table in PREROUTING_TABLES:  # each of these tables also has an OUTPUT chain
         draft.add((table, PREROUTING_CHAIN), f"in.guard.{id_suffix}", [Interface("in", names)], Return(), spec_field)
         draft.add((table, OUTPUT_CHAIN), f"out.guard.{id_suffix}", [Interface("out", names)], Return(), spec_field)
-
-
-def exclude_open_connections(draft: Draft) -> None:
-    """Exempt every segment that conntrack doesn't know from NAT, as the rules before 0.8.0 did.
-
-    That also let forgotten connections past the proxy. ``core/reconciler/conntrack/older.py`` has replaced it.
-    """
-    if not draft.facts.is_before_0_8:
-        return
-    has_only_captures = any(spec.is_host for spec in draft.intent.captures) and not draft.spec.intercepts_anything
-    if draft.spec.enrol != "new-connections" or has_only_captures:  # captures have their own exclusion
-        return
-    matches: list[Match] = [TCP, NOT_INITIAL_SYN]
-    draft.add(("nat", PREROUTING_CHAIN), "in.guard.mid-stream", matches, Return(), "enrol")
-    draft.add(("nat", OUTPUT_CHAIN), "out.guard.mid-stream", matches, Return(), "enrol")
 
 
 def drop_invalid(draft: Draft) -> None:

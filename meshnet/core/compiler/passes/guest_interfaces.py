@@ -17,8 +17,7 @@ from meshnet.core.model.hooks import PREROUTING_TABLES, TableName
 from meshnet.core.model.names import matches_interface
 from meshnet.core.rules.extensions.addresses import destination
 from meshnet.core.rules.extensions.interfaces import Interface
-from meshnet.core.rules.extensions.protocol import TCP, UDP
-from meshnet.core.rules.extensions.tcp_flags import NOT_INITIAL_SYN
+from meshnet.core.rules.extensions.protocol import UDP
 from meshnet.core.rules.extensions.verdicts import Jump, Return
 from meshnet.core.rules.match import Match
 
@@ -38,11 +37,8 @@ def add_jump_before_exclusions(draft: Draft) -> None:
     if not (excludes_a_guest or guests_cover_an_exclusion):
         return
     suffix, spec_field = interface_rule_labels(guests, "interfaces.guest")
-    chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
     from_guest = Interface("in", guests)
-    if spec.enrol == "new-connections" and draft.facts.is_before_0_8:
-        draft.add(chain, f"in.guest.{suffix}-open", [from_guest, TCP, NOT_INITIAL_SYN], Return(), "enrol")
-    draft.add(chain, f"in.guest.{suffix}-first", [from_guest], Jump(GUEST_CHAIN), spec_field)
+    draft.add(("nat", PREROUTING_CHAIN), f"in.guest.{suffix}-first", [from_guest], Jump(GUEST_CHAIN), spec_field)
 
 
 def add_jumps(draft: Draft) -> None:

@@ -109,20 +109,16 @@ def intercept_with_tproxy(draft: Draft) -> None:
     _skip_older_connections(draft)
     port_clash.skip_tproxy(draft, _port_matches(draft))
     selected: list[Match] = [TCP, *_port_matches(draft)]
-    if not draft.facts.is_before_0_8:
-        tag = spec.marks.outbound_mark
-        set_tag = SetConnectionMark(tag.number, tag.mask)
-        draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.tag", selected, set_tag, "inbound.ports")
+    tag = spec.marks.outbound_mark
+    set_tag = SetConnectionMark(tag.number, tag.mask)
+    draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.tag", selected, set_tag, "inbound.ports")
     _add_tproxy(draft, INBOUND_CHAIN, "in.tproxy.capture", selected)
 
 
 def _divert_to_open_sockets(draft: Draft) -> None:
     """Deliver the segments of the connections that the sidecar accepted under earlier rules."""
     # A SYN could match an old TIME-WAIT socket, and would then bypass the sidecar.
-    established: list[Match] = [TCP, NOT_INITIAL_SYN]
-    if not draft.facts.is_before_0_8:
-        established.append(in_state("ESTABLISHED"))
-    established.append(HasSocket(transparent=True))
+    established: list[Match] = [TCP, NOT_INITIAL_SYN, in_state("ESTABLISHED"), HasSocket(transparent=True)]
     draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
     divert: tuple[TableName, str] = ("mangle", DIVERT_CHAIN)
     if draft.intent.avoids_marks:
@@ -135,19 +131,15 @@ def _skip_older_connections(draft: Draft) -> None:
     """Exempt the connections that conntrack knows, and that were never intercepted. TPROXY would drop their packets."""
     if draft.spec.enrol != "new-connections":
         return
-    older: list[Match] = [TCP, NOT_INITIAL_SYN]
-    if draft.facts.is_before_0_8:
-        older.append(HasSocket())
-    else:
-        older += [in_state("ESTABLISHED"), replace(taken_by_tproxy(draft.spec), negated=True)]
+    not_taken = replace(taken_by_tproxy(draft.spec), negated=True)
+    older: list[Match] = [TCP, NOT_INITIAL_SYN, in_state("ESTABLISHED"), not_taken]
     draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.mid-stream", older, Return(), "enrol")
 
 
 def _deliver_early(draft: Draft) -> None:
     """Hand an intercepted connection's later segments straight to TPROXY, which finds their socket or the listener."""
-    if not draft.facts.is_before_0_8:
-        later = [TCP, NOT_INITIAL_SYN, taken_by_tproxy(draft.spec), in_state("DNAT", negated=True)]
-        _add_tproxy(draft, PREROUTING_CHAIN, "in.early.capture", later)
+    later = [TCP, NOT_INITIAL_SYN, taken_by_tproxy(draft.spec), in_state("DNAT", negated=True)]
+    _add_tproxy(draft, PREROUTING_CHAIN, "in.early.capture", later)
 
 
 def _add_tproxy(draft: Draft, chain: str, rule_id: str, matches: list[Match]) -> None:
@@ -162,7 +154,7 @@ def _add_tproxy(draft: Draft, chain: str, rule_id: str, matches: list[Match]) ->
 
 def _keep_from_guest(draft: Draft) -> None:
     """Deliver an intercepted connection locally, although the pod's DNAT has given it a VM's address after TPROXY."""
-    if not may_serve_guest(draft.spec) or draft.facts.is_before_0_8 or draft.intent.avoids_marks:
+    if not may_serve_guest(draft.spec) or draft.intent.avoids_marks:
         return
     deliver_locally = set_mark(draft.spec.marks.inbound_mark)
     matches = [TCP, taken_by_tproxy(draft.spec), in_state("DNAT")]

@@ -66,7 +66,6 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     guest_interfaces.add_jump_before_exclusions,
     # Packets that are never intercepted.
     guard.exclude_interfaces,
-    guard.exclude_open_connections,
     guard.drop_invalid,
     # Guests, and the sidecar's connections within its pod.
     guest_interfaces.add_jumps,

@@ -36,7 +36,6 @@ from meshnet.core.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, not_to_lo
 from meshnet.core.compiler.draft import (
     CLASH_CHAIN,
     INBOUND_CHAIN,
-    INPUT_CHAIN,
     MATCH_ALL,
     OUTPUT_CHAIN,
     POSTROUTING_CHAIN,
@@ -57,7 +56,7 @@ from meshnet.core.rules.extensions.conntrack import NotAssured, in_state
 from meshnet.core.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.core.rules.extensions.mark import has_mark, set_mark
 from meshnet.core.rules.extensions.nat import KeepDestination, Translate, redirect_to
-from meshnet.core.rules.extensions.ports import destination_ports, source_ports
+from meshnet.core.rules.extensions.ports import source_ports
 from meshnet.core.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.core.rules.extensions.sockets import HasSocket
 from meshnet.core.rules.extensions.tcp_flags import INITIAL_SYN, NOT_INITIAL_SYN, TCP_FLAGS, TcpFlags
@@ -173,20 +172,18 @@ def skip_tproxy(draft: Draft, port_matches: tuple[Match, ...]) -> None:
         return
     taken = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, INITIAL_SYN, HasSocket(is_full=True)]
     draft.add(("mangle", INBOUND_CHAIN), "in.clash.enter", taken, Jump(CLASH_CHAIN), INBOUND_FIELD)
-    if not draft.facts.is_before_0_8:
-        # If conntrack forgets a connection that was redirected, only the same redirect finds the proxy's socket.
-        forgotten = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, NOT_INITIAL_SYN, in_state("NEW")]
-        forgotten.append(HasSocket(is_full=True))
-        draft.add(("mangle", INBOUND_CHAIN), "in.clash.forgotten", forgotten, Jump(CLASH_CHAIN), INBOUND_FIELD)
+    # If conntrack forgets a connection that was redirected, only the same redirect finds the proxy's socket.
+    forgotten = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, NOT_INITIAL_SYN, in_state("NEW")]
+    forgotten.append(HasSocket(is_full=True))
+    draft.add(("mangle", INBOUND_CHAIN), "in.clash.forgotten", forgotten, Jump(CLASH_CHAIN), INBOUND_FIELD)
     chain: tuple[TableName, str] = ("mangle", CLASH_CHAIN)
     draft.add(chain, "in.clash.proxy", [HasSocket(transparent=True)], Return(), INBOUND_FIELD)
     # The socket match also finds a listener on one address. The port range leaves most of its clients with TPROXY.
     may_clash: list[Match] = [TCP, source_ports((PortRange(*UPSTREAM_PORTS),))]
-    if not draft.facts.is_before_0_8:
-        # A SYN that reuses the entry of a reset connection gets its changed port instead of the redirect. It must wait
-        # until the entry or the application's socket is gone, and a refusal would end that wait.
-        stale = [*may_clash, taken_by_tproxy(draft.spec), in_state("DNAT")]
-        draft.add(chain, "in.clash.stale", stale, Drop(), INBOUND_FIELD)
+    # A SYN that reuses the entry of a reset connection gets its changed port instead of the redirect. It must wait
+    # until the entry or the application's socket is gone, and a refusal would end that wait.
+    stale = [*may_clash, taken_by_tproxy(draft.spec), in_state("DNAT")]
+    draft.add(chain, "in.clash.stale", stale, Drop(), INBOUND_FIELD)
     draft.add(chain, "in.clash.mark", may_clash, set_mark(draft.spec.marks.outbound_mark), INBOUND_FIELD)
     draft.add(chain, "in.clash.accept", may_clash, Accept(), INBOUND_FIELD)
 
@@ -221,9 +218,6 @@ def _avoid_open_connections(draft: Draft) -> None:
     skipped_tproxy = has_mark(draft.spec.marks.outbound_mark)
     to_listener = redirect_to(port(draft.spec.inbound.port.first))
     draft.add(("nat", PREROUTING_CHAIN), "in.clash.open", [TCP, skipped_tproxy], to_listener, INBOUND_FIELD)
-    if draft.facts.is_before_0_8:
-        stale = [TCP, destination_ports((CHANGED_PORTS,)), INITIAL_SYN, skipped_tproxy, in_state("DNAT")]
-        draft.add(("mangle", INPUT_CHAIN), "input.clash.stale", stale, Drop(), INBOUND_FIELD)
 
 
 def limit_source_ports(draft: Draft) -> None:

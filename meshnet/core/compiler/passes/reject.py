@@ -36,8 +36,7 @@ def add_reject_rules(draft: Draft) -> None:
     mark = draft.spec.marks.outbound_mark
     set_connection_mark = SetConnectionMark(mark.number, mark.mask)
     draft.add(("nat", REJECT_CHAIN), "out.otherwise.mark", [not_on_lo], set_connection_mark, SPEC_FIELD)
-    marked: list[Match] = [not_on_lo, has_connection_mark(mark)]
-    if not draft.facts.is_before_0_8:
-        marked.append(in_direction("ORIGINAL"))  # inbound TPROXY gives its connections the same mark
+    # Inbound TPROXY gives its connections the same mark.
+    marked: list[Match] = [not_on_lo, has_connection_mark(mark), in_direction("ORIGINAL")]
     draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reset", [TCP, *marked], Reject(RESET), SPEC_FIELD)
     draft.add(("filter", OUTPUT_CHAIN), "out.otherwise.reject", marked, Reject(PROHIBITED), SPEC_FIELD)

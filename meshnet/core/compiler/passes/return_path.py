@@ -207,7 +207,7 @@ def finish_early(draft: Draft) -> None:
 
 def _finishes_early(draft: Draft) -> bool:
     has_long_chain = preserves_source(draft.spec) and draft.spec.inbound.mode == "tproxy"
-    return has_long_chain and not (may_serve_guest(draft.spec) or draft.facts.is_before_0_8)
+    return has_long_chain and not may_serve_guest(draft.spec)
 
 
 def to_application(draft: Draft) -> Match:
@@ -226,7 +226,7 @@ def mark_guest_replies(draft: Draft) -> None:
 
 
 def _serves_guest(draft: Draft) -> bool:
-    return preserves_source(draft.spec) and may_serve_guest(draft.spec) and not draft.facts.is_before_0_8
+    return preserves_source(draft.spec) and may_serve_guest(draft.spec)
 
 
 def _mark_udp_replies(draft: Draft) -> None:

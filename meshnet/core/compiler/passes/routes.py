@@ -50,11 +50,6 @@ def add_policy_routing(draft: Draft) -> None:
         _route_ipv6_localhost(draft)
 
 
-def serves_localhost_endpoints(draft: Draft) -> bool:
-    """Return whether the rules let Istio's proxy reach an application on localhost without ``inbound.connectTo``."""
-    return draft.spec.inbound.may_have_localhost_endpoints and draft.facts.serves_localhost_endpoints
-
-
 def _routed_families(draft: Draft) -> list[Family]:
     """Return the families in which marked packets must be delivered locally."""
     inbound = draft.spec.inbound
@@ -77,7 +72,7 @@ def _route_ipv4_localhost(draft: Draft) -> None:
     rule = _from_localhost(draft, 4)
     if replies_from_localhost(draft.spec):
         draft.policy_rules.append(rule)
-    elif serves_localhost_endpoints(draft) or (path and path.from_localhost):
+    elif draft.spec.inbound.may_have_localhost_endpoints or (path and path.from_localhost):
         draft.policy_rules += _localhost_replies(rule, draft.facts.routes_by_port)
 
 

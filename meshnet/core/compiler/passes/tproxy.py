@@ -156,7 +156,7 @@ def _deliver_by_mark(draft: Draft, mark: Mark, captures: list[tuple[CaptureList,
         _add_same_port(draft, transport, has_connection_mark(draft.intent.marks.inbound_mark), spec, capture)
     if "out" in directions:
         _reroute(draft, [selected, ORIGINAL], origin)
-    if draft.intent.return_path is None and not draft.facts.is_before_0_8:
+    if draft.intent.return_path is None:
         _wait_for_client(draft, origin)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from meshnet.core.model.names import NFT_RECORD_CHAIN, RECORD_CHAIN
 from meshnet.core.model.rule_id import RuleId
 from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.verdicts import Continue
@@ -31,7 +32,7 @@ def check_unreachable_rules(system: System) -> tuple[list[Finding], list[str]]:
         )
         rule_id = RuleId.from_comment(location.comment)
         # The seal is for what the search doesn't try, such as closed sockets and other programs' rules.
-        if rule_id.is_clash or rule_id.is_seal:
+        if rule_id.is_clash or rule_id.is_seal or location.chain in (RECORD_CHAIN, NFT_RECORD_CHAIN):
             continue
         if reason := unreachable.undecided_reason:
             notes.append(

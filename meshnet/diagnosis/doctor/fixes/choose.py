@@ -194,13 +194,16 @@ class Remedies:
     def _best(self, problem: Problem, candidates: Iterable[Edit]) -> Edit | None:
         """Of the edits that cure and do no harm, return the first that leaves the fewest other failures."""
         best: tuple[int, Edit] | None = None
+        pod = self._system.snapshot.pod_state
         example = problem.failures[0]
         # A wider exception would leave fewer failures, but those aren't the question.
         is_for_one_client = example.blocker is not None and owner_terms.asked_client(example) is not None
         for edit in islice(candidates, max(min(self._remaining, MAX_CANDIDATES), 0)):
             self._remaining -= 1
             # A cure that was refused names the real cause, which deleting one of meshnet's rules would only hide.
-            hides_cause = problem.refused is not None and any(is_own(hop.rule) for hop in edit.deleted)
+            # And a pod that follows its spec has only the rules that its owner asked for.
+            keeps_own_rules = problem.refused is not None or (pod is not None and not pod.mismatch)
+            hides_cause = keeps_own_rules and any(is_own(hop.rule) for hop in edit.deleted)
             if hides_cause or not problem.is_cured_by(edit):
                 continue
             count = self._count_failures(edit)

@@ -19,6 +19,7 @@ from meshnet.core.model.observed import health, passed_rules, recording
 from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import MAX_BYPASSES, LookupBypass
 from meshnet.core.model.observed.network import Address, IpSet, Link, NetworkConfig, SetMember
+from meshnet.core.model.observed.pod_state import MAX_SPEC_LENGTH, PodState
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.model.observed.traffic import Attempt
@@ -391,6 +392,7 @@ ATTACHED = record(
     programs=PROGRAMS,
     silent_neighbours=NEIGHBOURS,
 )
+POD_STATE = record(PodState, mismatch=MESSAGE, has_losses=FLAG, names_families=FLAG, spec_json=text(MAX_SPEC_LENGTH))
 OBSERVATION = record(
     Observation,
     namespace=("ref", NAMESPACE),
@@ -414,4 +416,5 @@ OBSERVATION = record(
     tun_devices=TUN_DEVICES,
     silent_neighbours=NEIGHBOURS,
     attached=many(ATTACHED, MAX_ATTACHED),
+    pod_state=optional(POD_STATE),
 )

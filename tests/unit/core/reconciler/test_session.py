@@ -9,6 +9,7 @@ from meshnet.core.model.facts import Facts
 from meshnet.core.model.plan import Plan, TableText
 from meshnet.core.reconciler import session as module
 from meshnet.core.reconciler.kernel_support import fallback
+from meshnet.core.reconciler.read_record import read_record
 from meshnet.core.reconciler.session import CLASH_WARNING, Session, xtables_adapter
 from meshnet.core.reconciler.unreadable import UnknownStateError, iptables_problems
 from tests.unit.core.reconciler.memory import LimitedHost
@@ -72,9 +73,8 @@ def test_a_kernel_without_zones_gets_the_other_rules_and_a_warning(new_session):
     reusable = []
     with new_session("-j CT") as session:
         session.on_reusable_plan = reusable.append
-        assert not session.lacks_only_clash_rules(POD)
         session.apply(POD)
-        assert session.lacks_only_clash_rules(POD)
+        assert not read_record(session.installed_plan()).facts.has_clash_modules
     (notice,) = session.notices
     assert notice.is_warning and notice.text.startswith(CLASH_WARNING)
     assert reusable == []

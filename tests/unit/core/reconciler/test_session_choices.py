@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from meshnet.core.compiler.pipeline import compile_spec
+from meshnet.core.compiler.earlier import Release, compile_as
 from meshnet.core.kernel import early_demux as sysctl
 from meshnet.core.kernel import host_facts, modules, netns, node
 from meshnet.core.kernel.netfilter import detect, ipsets
@@ -25,6 +25,7 @@ from meshnet.core.reconciler.kernel_support import early_demux, fallback
 from meshnet.core.reconciler.session import NO_IPV6_ROUTES, Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.core.render.plan import render
+from meshnet.diagnosis.observe.agreement.judge import judge
 from tests.netns.rigging import specs
 from tests.unit.core.compiler.short_hosts import LAN, TPROXY, host
 from tests.unit.core.reconciler.memory import LimitedHost, MemoryHost
@@ -213,7 +214,6 @@ def test_the_istio_profile_adopts_istios_rules_and_appends_by_default(insert_fir
         plan = session.compile(ISTIO)
         assert session.kernel.adopting
         assert session.compile(ISTIO) is plan
-        assert not session.lacks_only_clash_rules(ISTIO)
     assert any(entry.position == APPENDED for table in plan.tables for entry in table.entries) != insert_first
 
 
@@ -293,7 +293,6 @@ def test_a_pod_from_0_2_0_is_recognised_on_a_kernel_without_the_demux_fix(machin
     monkeypatch.setattr(sysctl, "is_enabled", lambda: True)
     monkeypatch.setattr(sysctl, "is_writable", lambda: True)
     spec = specs.spec("inbound: {mode: redirect}\ndns: {capture: all}")
-    old_facts = replace(machine.facts, has_clash_modules=False, zones_tcp_queries=True)
     with open_session() as session:
-        session.apply_plan(render(compile_spec(spec, old_facts), LEGACY))
-        assert session.lacks_only_clash_rules(spec)
+        session.apply_plan(render(compile_as(Release.V0_2, (spec,), machine.facts), LEGACY))
+        assert judge(session, spec).follows

@@ -12,7 +12,7 @@ from meshnet.core.kernel.netfilter import detect, ipsets, nft, nft_table
 from meshnet.core.kernel.netlink.rtnetlink import RoutingState
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.hooks import BUILT_IN_CHAINS, PREROUTING_TABLES
-from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES
+from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, NFT_RECORD_CHAIN, RECORD_CHAIN
 from meshnet.core.model.observed.network import NetworkConfig, to_simulated_ipset
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.routing import (
@@ -24,6 +24,7 @@ from meshnet.core.model.value import replace
 from meshnet.core.reconciler.nft_observe import describe_unlisted, list_tables
 from meshnet.core.reconciler.unreadable import UnknownStateError, iptables_problems, require_readable
 from meshnet.core.rules.extensions.tproxy import Tproxy
+from meshnet.core.rules.extensions.verdicts import Return
 from meshnet.core.rules.iptables.parse import parse_iptables
 from meshnet.core.rules.nftables.nft_ruleset import to_rule_sets
 from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table, merge_by_family
@@ -39,10 +40,23 @@ def read_rules() -> dict[Family, RuleSet]:
     require_readable(list(iptables_problems(states, Plan(), any_backend=True)))
     rule_sets = _read_mesh_tables()
     rule_sets += map(_parse_iptables_variants, states)
-    merged = merge_by_family(rule_sets)
+    merged = [_without_record(rule_set) for rule_set in merge_by_family(rule_sets)]
     for rule_set in merged:
         validate_rules(rule_set, LABEL)
     return {rule_set.family: rule_set for rule_set in merged}
+
+
+def _without_record(rule_set: RuleSet) -> RuleSet:
+    """Empty the chain of the record, unless one of its rules has an effect."""
+
+    def strip(chain: Chain) -> Chain:
+        is_record = chain.name in (RECORD_CHAIN, NFT_RECORD_CHAIN)
+        if is_record and all(isinstance(rule.target, Return) for rule in chain.rules):
+            return replace(chain, rules=())
+        return chain
+
+    tables = (replace(table, chains=tuple(map(strip, table.chains))) for table in rule_set.tables)
+    return replace(rule_set, tables=tuple(tables))
 
 
 def _read_mesh_tables() -> list[RuleSet]:
