@@ -74,6 +74,7 @@ nav:
           - Warnings, backends and the store: reference/apply.md
           - The service: reference/service.md
           - Status, metrics and verify: reference/monitoring.md
+          - A pod's record: reference/record.md
           - The CNI plugin: reference/cni.md
       - Proxies:
           - Domain rules and DNS: reference/names.md
