@@ -1,6 +1,9 @@
 """Find the open connections that don't follow the specs, and end them.
 
 Rules judge a connection once, so a change leaves older ones as they were: direct, or with a proxy.
+
+Conntrack and the sockets can't be read at the same moment, and connections open and close in between. What is missing
+from one reading therefore proves nothing, and a second reading confirms each result.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ PROXIES = ("inbound-proxy", "outbound-proxy", "dns-proxy")
 PROTOCOLS = {"tcp": TCP, "udp": UDP}
 NO_SPEC = Prediction("direct", "rules")
 OWNER_SEARCH_SECONDS = 5.0
+ACCEPT_QUEUE_STATES = (sockets.SocketState.ESTABLISHED, sockets.SocketState.CLOSE_WAIT)
 
 SocketKey = tuple[Family, int, Ends]
 """The family, the protocol, and a socket's own end and its peer."""
@@ -63,6 +67,7 @@ class OpenConnections:
         self._intent = intent and with_admitted(intent, read_admitted)
         self._route_to = cache(route_to)
         self._sender_mac = cache(sender_mac)
+        self._has_sidecar = intent is not None and intent.sidecar.intercepts_anything
         specs = intent.captures if intent else ()
         self._selectors = [capture.selector for spec in specs for capture in (*spec.proxy, *spec.captures)]
 
@@ -73,7 +78,10 @@ class OpenConnections:
     def stragglers(self, limit: int | None = None) -> list[Straggler]:
         """Return the connections that don't follow the specs. ``limit`` is the most conntrack entries to look at."""
         is_complete = limit is None or self.entry_count <= limit
-        return [*self._tracked(self._entries[:limit]), *(self._untracked() if is_complete else ())]
+        stragglers = list(self._tracked(self._entries[:limit]))
+        if is_complete:
+            stragglers += self._untracked()
+        return self._still_open(stragglers)
 
     def unanswered_captures(self) -> list[Entry]:
         """Return the entries without a reply that the seal would stop for as long as their sender keeps trying."""
@@ -114,6 +122,13 @@ class OpenConnections:
         can_translate = self._intent is not None  # NAT goes off with the last rule
         return can_translate and address is not None and conntrack_create.send_to_closed_port(entry, address)
 
+    def _still_open(self, stragglers: list[Straggler]) -> list[Straggler]:
+        """Leave out the connections whose sockets have closed meanwhile. The search for their owners has failed."""
+        if not any(straggler.inodes for straggler in stragglers):
+            return stragglers
+        inodes = sockets.read_connections(self._session.namespace, ()).keys()
+        return [straggler for straggler in stragglers if not straggler.inodes or inodes & straggler.inodes]
+
     def _tracked(self, entries: tuple[Entry, ...]) -> Iterator[Straggler]:
         for entry in entries:
             is_open = entry.open if entry.protocol == TCP else bool(entry.status & SEEN_REPLY)
@@ -128,6 +143,8 @@ class OpenConnections:
             if entry.protocol == TCP and entry.original_zone == ZONE_UPSTREAM:  # the same, after its socket has closed
                 continue
             is_proxied = self._is_proxied(entry, server[1] if server else None)
+            if self._has_sidecar and not self._can_judge_in_pod(entry, is_proxied=is_proxied):
+                continue
             inodes = tuple(side[0] for side in (client, server) if side and entry.protocol == TCP)
             if is_proxied and (inodes or entry.protocol == UDP):
                 if entry.protocol == UDP and self._has_closed_sender(key):
@@ -138,15 +155,46 @@ class OpenConnections:
             elif not is_proxied and not entry.has_label(labels.SEALED) and _is_captured(verdict := self._predict(*key)):
                 yield Straggler("direct", verdict, entry, inodes)
 
+    def _can_judge_in_pod(self, entry: Entry, *, is_proxied: bool) -> bool:
+        """Return whether the sockets show who has opened a connection, and who has accepted it.
+
+        Only they tell the sidecar from the application. One that is missing is in its handshake, or has closed.
+        """
+        key = _key(entry)
+        (source, source_port), (destination, _) = entry.original
+        if entry.protocol == UDP:
+            return not self._has_closed_sender(key)
+        is_from_server = (TCP, source_port) in self._listeners  # conntrack has picked it up from a reply
+        if self._is_own(entry.family, source) and key not in self._sockets:
+            return is_from_server and key in self._queued_for_application
+        if is_proxied or not self._is_own(entry.family, destination):
+            return True
+        assert self._intent is not None
+        sidecar = self._intent.sidecar
+        if sidecar.marks.inbound_mark.matches(entry.mark):
+            return False  # the sidecar's connection in its client's name
+        if sidecar.profile != "istio":  # whose rules don't mark what TPROXY takes
+            return not sidecar.marks.outbound_mark.matches(entry.mark)
+        server_key = (entry.family, TCP, entry.reply)
+        is_forwarded = not self._is_own(entry.family, entry.reply[0][0])
+        return is_forwarded or server_key in self._sockets or server_key in self._queued_for_application
+
+    def _sockets_without_entry(self) -> list[SocketKey]:
+        """Return the TCP sockets that conntrack knows neither before nor after they were read."""
+        known = _tracked_keys(self._entries)
+        keys = [key for key in self._sockets if key[1] == TCP and key not in known]
+        if keys:
+            known = _tracked_keys(self._session.kernel.connections())
+        return [key for key in keys if key not in known]
+
     def _untracked(self) -> Iterator[Straggler]:
-        known = {
-            (entry.family, entry.protocol, ends) for entry in self._entries for ends in (entry.original, entry.reply)
-        }
-        for key, (inode, connection) in self._sockets.items():
+        for key in self._sockets_without_entry():
+            inode, connection = self._sockets[key]
             family, protocol, (own, peer) = key
             other = self._sockets.get((family, protocol, (peer, own)))
             is_proxied_client = other is not None and other[1].transparent
-            if protocol != TCP or key in known or is_proxied_client:
+            meets_new_rules = connection.state == "syn-sent"  # with its next SYN
+            if is_proxied_client or meets_new_rules:
                 continue
             if not connection.transparent:
                 if _is_captured(verdict := self._predict(*key)):
@@ -238,10 +286,17 @@ class OpenConnections:
         return by_key
 
     @cached_property
+    def _queued_for_application(self) -> set[SocketKey]:
+        """The established sockets that aren't transparent. Unlike ``_sockets``, it has those that wait for accept()."""
+        with self._session.namespace.entered():
+            tcp_sockets = sockets.read_tcp_sockets()
+        direct = (sock for sock in tcp_sockets if sock.state in ACCEPT_QUEUE_STATES and not sock.is_transparent)
+        return {(sock.family, TCP, (sock.local, sock.peer)) for sock in direct}
+
+    @cached_property
     def _owners(self) -> dict[int, Process]:
         """Only a process tells its group and cgroup. The search is slow, and most ``Host`` specs need neither."""
-        has_sidecar = self._intent is not None and self._intent.sidecar.intercepts_anything
-        if not has_sidecar and not any(selector.groups or selector.cgroups for selector in self._selectors):
+        if not self._has_sidecar and not any(selector.groups or selector.cgroups for selector in self._selectors):
             return {}
         inodes = {inode for inode, _ in (*self._sockets.values(), *self._listeners.values())}
         return sockets.find_all_owners(inodes, (), OWNER_SEARCH_SECONDS)
@@ -261,6 +316,10 @@ def describe(stragglers: list[Straggler]) -> Iterator[str]:
 
 def _key(entry: Entry) -> SocketKey:
     return entry.family, entry.protocol, entry.original
+
+
+def _tracked_keys(entries: tuple[Entry, ...]) -> set[SocketKey]:
+    return {(entry.family, entry.protocol, ends) for entry in entries for ends in (entry.original, entry.reply)}
 
 
 def _is_admitted(entry: Entry) -> bool:

@@ -4,12 +4,14 @@ import contextlib
 import itertools
 import json
 import os
+import socket
 import sys
 
 import pytest
 
 import meshnet
 from meshnet.lab.testbed.network import Network
+from meshnet.probe.listen import ListenerConfig, Listeners
 from tests.leaks.flows import Flow, Status
 from tests.leaks.programs import Loaded, start_tracking
 from tests.leaks.sites import LeakSite
@@ -207,3 +209,19 @@ def test_a_proxys_abandoned_handshake_is_no_direct_connection(pod, zone, is_dire
     run(pod.pod, "ip", "rule", "del", "lookup", "133")
     result = meshnet.apply(spec, netns=pod.name)
     assert any("stays direct" in str(notice) for notice in result.notices) == is_direct
+
+
+@pytest.mark.parametrize("profile", ["meshnet", "istio"])
+def test_a_connection_that_waits_for_the_proxy_is_not_reset(pod, profile):
+    spec = {"apiVersion": "meshnet/v1", "kind": "Interception", "profile": profile, "families": ["ipv4"]}
+    meshnet.apply(spec, netns=pod.name)
+    with pod.pod.entered():
+        proxy = Listeners([ListenerConfig("inbound-proxy", 4, "tcp", 15006, transparent=True)])
+    with proxy, pod.client.entered():
+        client = socket.create_connection((pods.POD[4], 80), 10)
+        with client:
+            changed = spec | {"outbound": {"excludePorts": [25]}}
+            result = meshnet.apply(changed, netns=pod.name, reset_connections=True)
+            assert (result.connections_reset, result.connections_left) == (0, 0)
+            proxy.reply(next(iter(proxy.servers)))
+            assert client.recv(99) == b"inbound-proxy"
