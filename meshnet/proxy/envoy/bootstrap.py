@@ -13,7 +13,7 @@ The listeners and clusters have these names:
   ``original_src`` filter if the spec keeps the client's address.
 - ``virtualOutbound``: Accepts outbound traffic on port 15001.
 - ``inbound-80-ipv4`` and similar: Forwards to an application port declared with ``--http`` or ``--tcp``. HTTP ports get
-  an access log.
+  an access log, and two more clusters for HTTP/2 (see ``http.py``).
 - ``InboundPassthroughClusterIpv4``, ``…Ipv6``: Handles connections to undeclared ports. The source is 127.0.0.6 or
   ``::6``, unless the spec keeps the client's address.
 - ``…FromPod``, ``…-from-pod``: The same for the pod's connections to itself, which can't be bound to ``lo``.
@@ -47,11 +47,11 @@ from meshnet.proxy.envoy.clusters import (
 from meshnet.proxy.envoy.filters import TYPE_URL_PREFIX as TYPE_URL_PREFIX
 from meshnet.proxy.envoy.filters import (
     cidr_ranges,
-    http_filter,
     original_dst_filter,
     original_src_filter,
     tcp_proxy_filter,
 )
+from meshnet.proxy.envoy.http import http_clusters, http_filter
 from meshnet.proxy.envoy.udp_listeners import check_udp_addresses, udp_listener, udp_routes
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.settings import OutboundListener, Settings, settings_from_spec
@@ -192,12 +192,12 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
                 "remove --address-header; the load balancer's X-Forwarded-For header already reaches the application",
             )
     settings = options.settings
-    clusters = [_inbound_cluster(options, route) for route in _inbound_routes(options) if settings.listens_inbound]
+    clusters = list(_inbound_clusters(options)) if settings.listens_inbound else []
     listeners = [_inbound_listener(options)] if settings.listens_inbound else []
     if outbound := settings.outbound_listeners("tcp"):
         listeners += [_outbound_listener(settings, listener) for listener in outbound]
-        clusters.append(build_cluster("PassthroughCluster", settings) | tcp_binding(sidecar_mark(settings)))
-    clusters = [cluster | upstream_keepalive() for cluster in clusters]
+        passthrough = build_cluster("PassthroughCluster", settings) | tcp_binding(sidecar_mark(settings))
+        clusters.append(passthrough | upstream_keepalive())
     for route in udp_routes(settings, options.udp_addresses):
         listeners.append(udp_listener(route, settings))
         clusters.append(build_cluster(route.name, settings, route.target, options.max_connections))
@@ -368,6 +368,15 @@ def _chain_match(settings: Settings, family: Family) -> Config:
             cidr for cidr in settings.trusted_peers if cidr.family == family
         )
     return match
+
+
+def _inbound_clusters(options: EnvoyOptions) -> Iterator[Config]:
+    for route in _inbound_routes(options):
+        cluster = _inbound_cluster(options, route) | upstream_keepalive()
+        if route.is_http:
+            yield from http_clusters(cluster)
+        else:
+            yield cluster
 
 
 def _inbound_cluster(options: EnvoyOptions, route: _Route) -> Config:
