@@ -43,7 +43,7 @@ test-slow: setup-slow
 
 # The parameter combinations that `make test` leaves out, and more random examples. LONG='-m long --one-in 5' is a sample.
 LONG = -m "long or hypothesis" --hypothesis-profile long
-test-long: setup-slow
+test-long: setup-long
 	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -p tests.sampling --timeout 3600 $(LONG) tests
 
 # Follow the guides, and check the manual's examples and links. test and test-slow include these.

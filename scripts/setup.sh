@@ -19,6 +19,8 @@ test=("${netfilter[@]}" "${libiptc[@]}" openssl curl tinyproxy-bin microsocks)
 slow=("${test[@]}" "${lab[@]}" git tcpdump e2fsprogs systemd containernetworking-plugins podman conmon containerd runc
     busybox-static chromium dante-server openssh-client dnsmasq-base bind9-dnsutils v2ray mitmproxy redsocks socat sslh
     runsc)
+# The servers and clients of tests/netns/applications that CI leaves out.
+long=("${slow[@]}" postgresql mariadb-server-core mariadb-client-core openssh-server)
 bench=("${netfilter[@]}" "${pack[@]}" git openssl dnsmasq-base)
 debootstrap=(debootstrap debian-archive-keyring)
 qemu=(qemu-system-x86 qemu-system-arm debian-archive-keyring cpio e2fsprogs kmod xz-utils zstd)
@@ -33,6 +35,7 @@ lint) packages=("${python[@]}") extras=(lint) ;;
 unit) packages=("${python[@]}") extras=(test-unit) ;;
 test) packages=("${test[@]}") extras=(probe envoy test libiptc) ;;
 slow) packages=("${slow[@]}") extras=(probe envoy test-slow libiptc) ;;
+long) packages=("${long[@]}") extras=(probe envoy test-slow libiptc) ;;
 all) packages=("${slow[@]}") extras=(probe envoy test-unit test test-slow lint libiptc) ;;
 fuzz) packages=("${netfilter[@]}") extras=(probe test-unit) ;;
 load) packages=("${netfilter[@]}" "${front_proxies[@]}") extras=(envoy test-unit) ;;
