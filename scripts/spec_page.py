@@ -50,7 +50,7 @@ and the fix.
 The istio profile rejects these settings, because istio-iptables has no equivalent:
 
 - `sidecar.mark`
-- `inbound.excludeSources` and `inbound.ownPod: false`
+- `inbound.excludeSources`, `inbound.ownPod: false` and `inbound.refuseClosedPorts`
 - `inbound.originalSource: true`, in `redirect` mode (where its default is false) or with `inbound.connectTo: loopback`
 - `outbound.udpPort`, `outbound.excludeUsers`, `outbound.loopbackPorts` and `outbound.otherwise: reject`
 - `outbound.mode: tproxy`, `outbound.users`, `outbound.cgroups` and `outbound.originalSource`

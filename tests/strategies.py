@@ -247,6 +247,8 @@ def specs(draw: st.DrawFn) -> Spec:
         spec = replace(spec, sidecar=Sidecar((), (), None))
     if spec.interfaces.all_guests:
         spec = replace(spec, outbound=replace(spec.outbound, otherwise="direct"))
+    elif spec.inbound.connect_to == "original" and draw(st.booleans()):
+        spec = replace(spec, inbound=replace(spec.inbound, refuse_closed_ports=True))
     assert find_problems(spec) == []
     return spec
 

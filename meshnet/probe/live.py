@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 from meshnet.core.kernel import links
 from meshnet.core.kernel.netfilter.tracing import RuleNumbers
@@ -13,6 +14,7 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import BusyError
 from meshnet.core.model.observed.network import FORWARDING_SYSCTLS
 from meshnet.core.rules.ruleset import RuleSet
+from meshnet.probe.cases import closed_ports
 from meshnet.probe.cases.flows import MAIN_LINK, Probe
 from meshnet.probe.cases.strays import skipped_strays
 from meshnet.probe.cases.subject import Subject
@@ -64,6 +66,10 @@ def verify_by_tracing(
             is_idle=bool(stand_ins),
         )
         probes = tuple(filter(testbed.can_route, probes))
+        has_closed_probe = any(probe.flow.to_closed_port for probe in probes)
+        if subject.intent.sidecar.inbound.refuses_closed_ports:
+            predict = partial(subject.predict, layout=testbed.layout)
+            probes = tuple(closed_ports.with_real_listeners(probes, judge.sockets, predict))
         strays = subject.strays(probe for probe in probes if not judge.is_unforwarded(probe.flow))
         probes += tuple(filter(testbed.routes_stray, strays))
         unrouted = skipped_strays(testbed, strays)
@@ -71,6 +77,8 @@ def verify_by_tracing(
     skipped: list[Skipped] = [SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces]
     skipped += [SkippedCheck(field, UNREACHED) for field in unreached]
     skipped += unrouted
+    if has_closed_probe and not any(probe.flow.to_closed_port for probe in probes):
+        skipped.append(SkippedCheck(closed_ports.SPEC_FIELD, closed_ports.NO_CLOSED_PORT))
     skipped += [SkippedInterface(name, f"it can't have an IPv{family} route") for family, name in testbed.unrouted]
     judged = []
     for probe, result in zip(probes, results, strict=True):

@@ -81,18 +81,33 @@ def verify(
         if with_clashes:
             probes += clash_probes(spec, probes)
         probes += tuple(filter(testbed.routes_stray, strays))
-        app_ports = _application_ports(probes)
-        with pod.entered():
-            listeners = Listeners(config for family in families for config in listener_configs(spec, family, app_ports))
-        with listeners:
-            run = ProbeRun(testbed, listeners, probes, spec)
-            try:
-                run.send()
-                run.wait(progress)
-            finally:
-                run.close()
-            skipped = (SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces)
-            return Verification(run.results(), (*skipped, *skipped_strays(testbed, strays)))
+        to_open_ports = tuple(probe for probe in probes if not probe.flow.to_closed_port)
+        results = _run_with_listeners(testbed, families, to_open_ports, _application_ports(probes), progress)
+        if to_closed_ports := tuple(probe for probe in probes if probe.flow.to_closed_port):
+            results += _run_with_listeners(testbed, families, to_closed_ports, app_ports=())
+        skipped = (SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces)
+        return Verification(results, (*skipped, *skipped_strays(testbed, strays)))
+
+
+def _run_with_listeners(
+    testbed: ProbeTestbed,
+    families: tuple[Family, ...],
+    probes: tuple[Probe, ...],
+    app_ports: tuple[tuple[Transport, int], ...],
+    progress: Callable[[int, int], None] = lambda *_: None,
+) -> tuple[ProbeResult, ...]:
+    """Send probes while test listeners stand in for the proxy, and for an application on ``app_ports``."""
+    spec = testbed.spec
+    with testbed.pod.entered():
+        listeners = Listeners(config for family in families for config in listener_configs(spec, family, app_ports))
+    with listeners:
+        run = ProbeRun(testbed, listeners, probes, spec)
+        try:
+            run.send()
+            run.wait(progress)
+        finally:
+            run.close()
+        return run.results()
 
 
 def probe_result(probe: Probe, outcome: str) -> ProbeResult:

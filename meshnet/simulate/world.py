@@ -13,7 +13,7 @@ from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.recent import ListAccess
 from meshnet.core.rules.fields import Field, Values
 from meshnet.core.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest, Unsure, all_of
-from meshnet.core.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP, Packet, Sock
+from meshnet.core.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, SYN, TCP, Packet, Sock
 from meshnet.core.rules.ruleset import Rule
 from meshnet.simulate import choices
 from meshnet.simulate.client_lists import ClientLists
@@ -197,7 +197,10 @@ class SimulatedKernel:
         if connection is not None and packet.state == ESTABLISHED and packet.reply and connection.snat_decided:
             # With SNAT, the socket is bound to the original source, not to the reply's destination.
             _, address, port, _, _ = connection.original
-        return self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)
+        sock = self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)
+        if sock is None and (packet.protocol, packet.flags) == (TCP, SYN) and self.routing.is_local(address):
+            return self.sockets.assumed_listener(self.family, TCP, port)
+        return sock
 
     def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Evaluate ``-m addrtype`` for ``types`` such as LOCAL. ``link`` is an interface name, or "" for any."""

@@ -35,12 +35,16 @@ SECONDS = 0.05
 BUDGET = 0.98
 
 BASELINE = "Istio's rules"
-RULE_SETS: dict[str, tuple[str, BackendOption]] = {
-    BASELINE: ("istio", "iptables-nft"),
-    "Istio's rules again (the noise)": ("istio", "iptables-nft"),
-    "meshnet, iptables-nft": ("meshnet", "iptables-nft"),
-    "meshnet, nftables": ("meshnet", "nftables"),
+RULE_SETS: dict[str, tuple[str, BackendOption, bool]] = {
+    BASELINE: ("istio", "iptables-nft", False),
+    "Istio's rules again (the noise)": ("istio", "iptables-nft", False),
+    "meshnet, iptables-nft": ("meshnet", "iptables-nft", False),
+    "meshnet, nftables": ("meshnet", "nftables", False),
+    "meshnet, iptables-nft, refuseClosedPorts": ("meshnet", "iptables-nft", True),
+    "meshnet, nftables, refuseClosedPorts": ("meshnet", "nftables", True),
 }
+"""The profile, the backend and ``inbound.refuseClosedPorts``. The budget is for the default rules."""
+
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 JOBS = {
     "requests/s": ("requests", POD, ECHO_PORT, SECONDS, 1),
@@ -73,7 +77,9 @@ def measure(load_binary: str, mode: str, rounds: int) -> Samples:
     return samples
 
 
-def start_pod(stack: ExitStack, load_binary: str, mode: str, profile: str, backend: BackendOption) -> Namespace:
+def start_pod(
+    stack: ExitStack, load_binary: str, mode: str, profile: str, backend: BackendOption, refuses_closed_ports: bool
+) -> Namespace:
     """Start a pod with its rules, Envoy and server, and return its client's namespace."""
     network = stack.enter_context(Network((4,)))
     client = network.add_host()
@@ -82,7 +88,8 @@ def start_pod(stack: ExitStack, load_binary: str, mode: str, profile: str, backe
     network.route(pod, via={4: CLIENT})
     with client.entered():  # apart from Envoy's ports, or a clash would hang the run under Istio's rules
         Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("61000 65535")
-    fields = {"profile": profile, "families": ["ipv4"], "inbound": {"mode": mode, "originalSource": mode == "tproxy"}}
+    inbound = {"mode": mode, "originalSource": mode == "tproxy", "refuseClosedPorts": refuses_closed_ports}
+    fields = {"profile": profile, "families": ["ipv4"], "inbound": inbound}
     spec = meshnet.load({"apiVersion": "meshnet/v1", "kind": "Interception", **fields})
     with Session(pod.fd_ref, backend) as session:
         session.apply(spec)
@@ -101,12 +108,12 @@ def report(mode: str, samples: Samples) -> bool:
     """Print Istio's rates and the ratios to them, and return whether meshnet's are within the budget."""
     print(f"\n| {mode.upper()} | {' | '.join(JOBS)} |\n|---|{'---:|' * len(JOBS)}")
     is_within_budget = True
-    for name, (profile, _) in RULE_SETS.items():
+    for name, (profile, _, refuses_closed_ports) in RULE_SETS.items():
         cells = []
         for job in JOBS:
             baseline = samples[BASELINE, job]
             ratio = statistics.median(rate / base for rate, base in zip(samples[name, job], baseline, strict=True))
             cells.append(f"{statistics.median(baseline):,.0f}" if name == BASELINE else f"{ratio:.3f}")
-            is_within_budget &= profile == "istio" or ratio >= BUDGET
+            is_within_budget &= profile == "istio" or refuses_closed_ports or ratio >= BUDGET
         print(f"| {name} | {' | '.join(cells)} |")
     return is_within_budget

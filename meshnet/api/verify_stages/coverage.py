@@ -10,6 +10,7 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.rule_id import RuleId
+from meshnet.probe.cases import closed_ports
 from meshnet.probe.cases.clash import CLASH_PROBE, CLASH_PROBE_NEEDS
 from meshnet.probe.legs.leg import LegKind
 from meshnet.probe.proof import Proof
@@ -38,6 +39,9 @@ class Coverage:
             self._needed_reply[probe] = needed_replies
             if probe.name == CLASH_PROBE:
                 self._proven_ids.add((probe.family, CLASH_PROBE_NEEDS))
+            if probe.spec_field == closed_ports.SPEC_FIELD:
+                mode = self._target.subject.intent.sidecar.inbound.mode
+                self.add_rules((probe.family, rule_id) for rule_id in closed_ports.PROVEN_RULES[mode])
 
     def add_legs(self, legs: Iterable[ProbeResult]) -> None:
         self.add_probes((probe for probe in legs if probe.leg in SIMULATED_LEGS), needed_replies=True)

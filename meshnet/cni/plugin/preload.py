@@ -11,6 +11,7 @@ import meshnet.core.compiler.istio.order
 import meshnet.core.compiler.istio.tproxy
 import meshnet.core.compiler.passes.backend
 import meshnet.core.compiler.passes.captures
+import meshnet.core.compiler.passes.closed_ports
 import meshnet.core.compiler.passes.order
 import meshnet.core.compiler.passes.refusal_log
 import meshnet.core.compiler.passes.reject

@@ -218,7 +218,13 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
         is_excluded = _predict_exclusion(spec, flow) is not None
         if flow.transport == "udp" and not is_excluded and (dns_prediction := _predict_dns(spec, flow)):
             return dns_prediction
-    return _predict_inbound_udp(spec, flow) if flow.transport == "udp" else _predict_inbound_proxy(spec, flow)
+    if flow.transport == "udp":
+        return _predict_inbound_udp(spec, flow)
+    prediction = _predict_inbound_proxy(spec, flow)
+    is_refused = spec.inbound.refuse_closed_ports and flow.to_closed_port and not flow.forwarded
+    if is_refused and prediction.disposition == "inbound-proxy":
+        return Prediction("rejected", "inbound.refuseClosedPorts")
+    return prediction
 
 
 def _is_from_guest(spec: Spec, flow: Flow) -> bool:

@@ -35,6 +35,7 @@ class Flow:
     ``source_mac``: a deprecated way to pass ``mac``.
     ``mac``: the source address of an incoming packet's frame, or None if unknown.
     ``exit``: the interface through which a forwarded packet would leave, or empty if unknown.
+    ``to_closed_port``: whether it is known that no application listens on an incoming packet's destination.
     """
 
     direction: Direction
@@ -56,6 +57,7 @@ class Flow:
     source_mac: str | None = None
     mac: str | None = None
     exit: str = ""
+    to_closed_port: bool = False
 
     def __post_init__(self) -> None:
         if self.mac is None and self.source_mac is not None:

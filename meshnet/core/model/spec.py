@@ -108,11 +108,17 @@ class Inbound:
     udp_port: PortRange | None = None
     udp_ports: Ports = ALL
     validation_port: int | None = None
+    refuse_closed_ports: bool = False
 
     @property
     def active(self) -> bool:
         """Whether inbound TCP is intercepted."""
         return self.mode != "none" and self.ports != ()
+
+    @property
+    def refuses_closed_ports(self) -> bool:
+        """Whether ``refuse_closed_ports`` has an effect."""
+        return self.refuse_closed_ports and self.active
 
     @property
     def has_istio_proxy(self) -> bool:

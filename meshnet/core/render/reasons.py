@@ -12,6 +12,29 @@ from meshnet.core.model.rule_id import NO_LISTENER_SUFFIX, RuleId
 RULE_REASONS = {
     "*.entry": "Send the packets of this hook through meshnet's chain.",
     "*.translation.keep": "Keep conntrack and NAT on. Connections that an earlier spec redirected need them.",
+    # Closed ports
+    "*.closed-port.enter": "Look for the application's listener when a SYN arrives for this pod. After TPROXY or "
+    "REDIRECT, the lookup would find the proxy's, and every port would look open.",
+    "*.closed-port.listening": "A socket matches this SYN, so intercept it as usual. Without this rule, open ports "
+    "would be refused too.",
+    "*.closed-port.exclude.sources": "Leave a SYN from an excluded client to the kernel. Otherwise it would be refused "
+    "even if another program's NAT serves its port.",
+    "*.closed-port.exclude.tunnel": "Leave a SYN for the tunnel port to the kernel. Otherwise it would be refused even "
+    "if another program's NAT serves that port.",
+    "*.closed-port.exclude.ports": "Leave a SYN for an excluded port to the kernel. Otherwise it would be refused even "
+    "if another program's NAT serves that port.",
+    "*.closed-port.host-proxy": "A Host spec proxies or rejects this SYN, so it needs no listener on its port. Without "
+    "this rule, it would never reach that spec's proxy.",
+    "*.closed-port.host-forward": "A Host spec forwards this SYN, so its server is elsewhere. Without this rule, the "
+    "forwarded port would be refused.",
+    "*.closed-port.mark": "Nothing listens for this SYN. Mark it, or the filter table, which alone can reject, would "
+    "not recognise it.",
+    "*.closed-port.accept": "Keep the marked SYN away from TPROXY and later mangle rules. They would overwrite the "
+    "mark, and the proxy would accept the connection.",
+    "*.input.closed-port.reset": "Refuse the marked SYN with a reset. Otherwise the proxy would accept it after "
+    "REDIRECT, or it could bypass the proxy and reach an application that has just started.",
+    "*.forward.closed-port.reset": "Refuse the marked SYN if another program's DNAT sends it out of the pod. It would "
+    "otherwise reach that server without the proxy.",
     # The client's address
     "*.original-source.save *.source.save": "The proxy marks its connection to the application. Copy that mark to the "
     "conntrack entry, where the replies can find it.",

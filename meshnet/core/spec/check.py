@@ -75,6 +75,27 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
         )
 
 
+def _check_closed_ports(spec: Spec) -> Iterator[Conflict]:
+    """Allow ``refuseClosedPorts`` only if the application's listener is on the address that the client connects to."""
+    if not spec.inbound.refuses_closed_ports:
+        return
+    path = "inbound.refuseClosedPorts"
+    if spec.inbound.connect_to == "loopback":
+        yield Conflict(
+            path,
+            "cannot see a listener on localhost, so with inbound.connectTo set to loopback it would refuse open ports",
+            "remove this field, or let the application listen on the pod's address and remove inbound.connectTo",
+            involved=(path, "inbound.connectTo"),
+        )
+    for other, guests in (
+        ("interfaces.guest", spec.interfaces.guest),
+        ("interfaces.networks", spec.interfaces.networks),
+    ):
+        if guests:
+            message = f"cannot see a listener in a VM or a nested container, so with {other} it would refuse open ports"
+            yield Conflict(path, message, "remove this field", involved=(path, other))
+
+
 def used_marks(spec: Spec) -> set[str]:
     """Return the keys of ``marks`` whose values appear in the spec's rules."""
     inbound = spec.inbound
@@ -89,7 +110,7 @@ def used_marks(spec: Spec) -> set[str]:
         keys.add("outbound")
     if spec.has_return_path:
         keys.add("inbound")
-    if spec.routing.reply_macs:
+    if spec.routing.reply_macs or inbound.refuses_closed_ports:
         keys.add("connection")
     return keys
 
@@ -376,6 +397,7 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
         ("inbound.excludeSources", bool(spec.inbound.exclude_sources), "does not match on client addresses"),
         ("inbound.ownPod", not spec.inbound.own_pod, "always intercepts the sidecar's connections to its own pod"),
         ("inbound.connectTo", needs_route_localnet, "cannot route replies from 127.0.0.1 when originalSource is true"),
+        ("inbound.refuseClosedPorts", spec.inbound.refuse_closed_ports, "lets the proxy accept every connection"),
         ("outbound.udpPort", spec.outbound.udp_port is not None, "intercepts UDP only for DNS"),
         ("outbound.otherwise", spec.outbound.otherwise != "direct", "never rejects traffic"),
         ("outbound.excludeUsers", bool(spec.outbound.exclude_users), "excludes only the sidecar's user"),
@@ -407,6 +429,7 @@ CHECKS = (
     _check_sidecar_identity,
     _check_inbound_port_range,
     _check_connect_to,
+    _check_closed_ports,
     _check_marks,
     _check_listener_ports,
     _check_loopback_ports,

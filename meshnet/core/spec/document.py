@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from meshnet.core.model.host_spec import AnySpec
 
 ADDED_FIELDS = {
-    "inbound": ("udpPort", "udpPorts", "validationPort"),
+    "inbound": ("udpPort", "udpPorts", "validationPort", "refuseClosedPorts"),
     "outbound": ("users", "cgroups", "originalSource", "originalPort"),
     "marks": ("connection",),
     "routing": ("returnPath", "replyVia", "replyPorts", "replyMacs", "replyTable"),

@@ -190,6 +190,12 @@ INBOUND = (
         "assumes that the proxy is Istio's, and ignores the exclusions that Istio's rules ignore for own-pod "
         "connections, DNS and guests.",
     ),
+    Field(
+        "refuseClosedPorts",
+        SingleValue(BOOL),
+        "Whether an intercepted TCP connection is refused if no application listens on its address and port. If false, "
+        "the proxy accepts it first, so a TCP health check passes while the application is down.",
+    ),
 )
 
 EXCLUDED_USER = (
@@ -367,7 +373,8 @@ MARKS = (
     Field(
         "connection",
         SingleValue(MARK),
-        "Connection mark for outbound.mode tproxy and routing.replyMacs. Must fit in marks.mask if either is used.",
+        "Connection mark for outbound.mode tproxy and routing.replyMacs, and packet mark for "
+        "inbound.refuseClosedPorts. Must fit in marks.mask if one of them is used.",
     ),
 )
 

@@ -64,6 +64,8 @@ def _unused_settings(spec: Spec) -> Iterator[tuple[str, str, str]]:
     elif not (inbound.active or inbound.udp_active):
         keys = "port excludePorts excludeSources connectTo"
         yield "inbound", keys, "inbound.ports is empty; list the ports to intercept, or remove the field"
+    if not inbound.active:
+        yield "inbound", "refuseClosedPorts", "no inbound TCP is intercepted; remove the field"
     if outbound.mode == "none":
         yield "outbound", OUTBOUND_TARGETS, "outbound.mode is none; set it to redirect or tproxy, or remove the field"
     elif not outbound.active:

@@ -119,6 +119,8 @@ class FlowGenerator:
             yield f"inbound: excluded port {port}", self._inbound_flow(port)
         if inbound.tunnel_port is not None:
             yield f"inbound: tunnel port {inbound.tunnel_port}", self._inbound_flow(inbound.tunnel_port)
+        if inbound.refuses_closed_ports:
+            yield "inbound: closed port", replace(self._inbound_flow(self._intercepted_port()), to_closed_port=True)
         # Without originalSource there are no rules for localhost, and REDIRECT comes before the kernel's own check.
         has_endpoints = inbound.may_have_localhost_endpoints and self.spec.profile != "istio"
         if has_endpoints or (inbound.connect_to == "loopback" and inbound.original_source):

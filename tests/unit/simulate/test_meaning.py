@@ -96,13 +96,17 @@ def disagreements(source_spec: Spec) -> list[str]:
         Link(link.interface, tuple(Address(family, link.pod[family], 24 if family == 4 else 64) for family in (4, 6)))
         for link in layout.links
     ]
-    pod = build_pod(compile_spec(source_spec, facts), resolved, links)
+    program = compile_spec(source_spec, facts)
+    pod = build_pod(program, resolved, links)
     mismatches = []
     for probe in generate_probes(resolved, layout):
         if probe.link_index and probe.flow.direction == "out":
             continue  # these depend on routes that only the prober sets up
         flow = replace(probe.flow, transparent=True, groups=())
-        result = pod.walk(flow)
+        if flow.to_closed_port:
+            result = build_pod(program, resolved, links, assume_listeners=False).walk(flow)
+        else:
+            result = pod.walk(flow)
         if result.disposition != probe.predicted.disposition:
             mismatches.append(
                 f"{probe.name}: {flow}: {result.disposition} ({result.reason}), not {probe.predicted.disposition}"

@@ -52,9 +52,9 @@ def intercept_with_redirect(draft: Draft) -> None:
     if spec.inbound.mode != "redirect" or not spec.inbound.active:
         return
     draft.add(("nat", PREROUTING_CHAIN), "in.redirect.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
-    _add_exclusions(draft, "nat")
+    add_exclusions(draft, ("nat", INBOUND_CHAIN))
     target = redirect_to(spec.inbound.port)
-    draft.add(("nat", INBOUND_CHAIN), "in.redirect.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
+    draft.add(("nat", INBOUND_CHAIN), "in.redirect.capture", [TCP, *port_matches(draft)], target, "inbound.ports")
 
 
 def redirect_own_pod(draft: Draft) -> None:
@@ -104,11 +104,11 @@ def intercept_with_tproxy(draft: Draft) -> None:
         return
     _add_tproxy_exemptions(draft)
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
-    _add_exclusions(draft, "mangle")
+    add_exclusions(draft, ("mangle", INBOUND_CHAIN))
     _divert_to_open_sockets(draft)
     _skip_older_connections(draft)
-    port_clash.skip_tproxy(draft, _port_matches(draft))
-    selected: list[Match] = [TCP, *_port_matches(draft)]
+    port_clash.skip_tproxy(draft, port_matches(draft))
+    selected: list[Match] = [TCP, *port_matches(draft)]
     tag = spec.marks.outbound_mark
     set_tag = SetConnectionMark(tag.number, tag.mask)
     draft.add(("mangle", INBOUND_CHAIN), "in.tproxy.tag", selected, set_tag, "inbound.ports")
@@ -209,21 +209,20 @@ def _intercepts_own_pod(draft: Draft) -> bool:
     return draft.spec.inbound.active and draft.spec.inbound.own_pod
 
 
-def _add_exclusions(draft: Draft, table: TableName) -> None:
+def add_exclusions(draft: Draft, chain: tuple[TableName, str], id_prefix: str = "in.exclude") -> None:
     """Add RETURN rules for the excluded sources, the tunnel port and the excluded ports."""
     inbound = draft.spec.inbound
-    chain: tuple[TableName, str] = (table, INBOUND_CHAIN)
     for family, cidrs in draft.group_by_family(inbound.excluded_cidrs):
-        draft.add(chain, "in.exclude.sources", [source(cidrs)], Return(), "inbound.excludeSources", family)
+        draft.add(chain, f"{id_prefix}.sources", [source(cidrs)], Return(), "inbound.excludeSources", family)
     if inbound.tunnel_port is not None:
         tunnel = destination_ports((PortRange(inbound.tunnel_port, inbound.tunnel_port),))
-        draft.add(chain, "in.exclude.tunnel", [TCP, tunnel], Return(), "inbound.tunnelPort")
+        draft.add(chain, f"{id_prefix}.tunnel", [TCP, tunnel], Return(), "inbound.tunnelPort")
     if inbound.exclude_ports:
         matches: list[Match] = [TCP, destination_ports(inbound.exclude_ports)]
-        draft.add(chain, "in.exclude.ports", matches, Return(), "inbound.excludePorts")
+        draft.add(chain, f"{id_prefix}.ports", matches, Return(), "inbound.excludePorts")
 
 
-def _port_matches(draft: Draft) -> tuple[Match, ...]:
+def port_matches(draft: Draft) -> tuple[Match, ...]:
     """Return the matches for ``inbound.ports``, which are empty if all ports are intercepted."""
     ports = draft.spec.inbound.ports
     return () if ports == "*" else (destination_ports(ports),)

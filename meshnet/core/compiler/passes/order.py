@@ -52,6 +52,13 @@ def _route_backend_replies(draft: Draft) -> None:
         route_replies(draft)
 
 
+def _refuse_closed_ports(draft: Draft) -> None:
+    if draft.spec.inbound.refuses_closed_ports:
+        from meshnet.core.compiler.passes.closed_ports import refuse_closed_ports
+
+        refuse_closed_ports(draft)
+
+
 PASSES: tuple[Callable[[Draft], None], ...] = (
     # These also apply to excluded interfaces.
     guard.protect_localhost,
@@ -85,6 +92,7 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     exclude.add_guest_exclusions,
     # Inbound traffic. It includes own-pod connections, so the sidecar is excluded only afterwards.
     inbound_udp.intercept,
+    _refuse_closed_ports,
     inbound.intercept_with_tproxy,
     port_clash.change_destination,
     inbound.intercept_with_redirect,

@@ -21,6 +21,7 @@ meshnet uses three marks, all within ``marks.mask``:
 - ``marks.inbound`` means "deliver locally". A policy rule sends packets with this mark to ``routing.table``, where
   every destination is local.
 - ``marks.connection`` remembers the connections that ``outbound.mode: tproxy`` or ``routing.replyMacs`` has selected.
+  As a packet mark, it identifies a SYN that ``inbound.refuseClosedPorts`` refuses.
 - ``marks.outbound`` identifies own-pod connections in TPROXY mode. As a connection mark, it identifies the inbound
   connections that TPROXY took, and the outbound ones that ``otherwise: reject`` blocks.
 """

@@ -84,6 +84,7 @@ def test_any_sidecar(drawn):
     outbound = replace(outbound, groups=outbound.groups or "*")  # settings for nobody leave no rule to read them from
     sidecar = replace(drawn.sidecar, uids=drawn.sidecar.uids or (1337,))
     desired = replace(drawn, sidecar=sidecar, outbound=outbound, routing=replace(drawn.routing, return_path=False))
+    desired = replace(desired, inbound=replace(desired.inbound, refuse_closed_ports=False))  # only a record has it
     plan, rules, network = installed(desired)
     assert sorted(recompiled(rules, network).rules()) == sorted(plan.rules())
 
