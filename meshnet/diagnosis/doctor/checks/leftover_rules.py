@@ -12,6 +12,7 @@ from meshnet.core.rules.trace import Hop
 from meshnet.core.rules.walk import ChainWalker, targets
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.fixes.commands import delete_rule
+from meshnet.diagnosis.doctor.fixes.owners import owner_note
 from meshnet.diagnosis.doctor.report import Finding, Severity
 
 LEFTOVER = "leftover-rule"
@@ -45,7 +46,7 @@ def _finding(system: System, hop: Hop, proxy_ports: Collection[int]) -> Finding:
     """Return a warning for a rule that leads to a spec's proxy. Any other may serve a second proxy, and is a note."""
     assert hop.rule is not None
     summary = f"the rule `{hop.rule.display_text}` in {hop.table} {hop.chain} is not meshnet's, and also intercepts"
-    details = ("the specs alone don't decide which traffic is proxied",)
+    details = ("the specs alone don't decide which traffic is proxied", *owner_note(system.rules, hop))
     commands = delete_rule(system, hop).commands
     fix = f"delete it with `{commands[0]}`, unless you need it" if commands else ""
     severity: Severity = "note" if set(_proxy_port(hop.rule)).isdisjoint(proxy_ports) else "warning"

@@ -24,7 +24,7 @@ from meshnet.core.rules.walk import ChainWalker, final_target
 from meshnet.diagnosis.conversations.capture_rules import conditions, is_own, of_kind, required
 from meshnet.diagnosis.conversations.looped import RECEIVING_HOOKS, LoopedDrop, LoopedTraffic
 from meshnet.diagnosis.conversations.system import System
-from meshnet.diagnosis.doctor.fixes.owners import ChainOwner, chain_owner
+from meshnet.diagnosis.doctor.fixes.owners import ChainOwner, chain_owner, rule_owner
 from meshnet.diagnosis.doctor.report import Finding
 
 MAX_GUARDS = 16
@@ -118,7 +118,7 @@ def _guarded_network(drop: LoopedDrop) -> Cidr | None:
 
 def _fix(system: System, drop: LoopedDrop) -> str:
     hop = drop.hop
-    owner = chain_owner(hop.table, hop.chain)
+    owner = rule_owner(system.rules, hop)
     if owner is ChainOwner.WG_QUICK:
         command = f"nft insert rule {'ip' if system.family == 4 else 'ip6'} wg-quick-%i preraw iifname lo accept"
         return f"add `PostUp = {command}` to the tunnel's configuration"
@@ -135,4 +135,5 @@ def _fix(system: System, drop: LoopedDrop) -> str:
     else:
         packets = "packets of established connections"
     position = "before that rule" if hop.rule else "in that chain"
-    return f"accept {packets} {position}, in the configuration of the program that writes it"
+    program = owner.value if owner else "the program that writes it"
+    return f"accept {packets} {position}, in the configuration of {program}"

@@ -26,6 +26,7 @@ from meshnet.diagnosis.doctor.findings.selection import select_answers
 from meshnet.diagnosis.doctor.findings.severity import Weights
 from meshnet.diagnosis.doctor.fixes.choose import Problem, Remedies
 from meshnet.diagnosis.doctor.fixes.commands import Edit
+from meshnet.diagnosis.doctor.fixes.owners import owner_note
 from meshnet.diagnosis.doctor.fixes.side_effects import Reviewer
 from meshnet.diagnosis.doctor.map.survey import Survey
 from meshnet.diagnosis.doctor.report import AS_ASKED, SEVERITIES, CheckedPath, Finding
@@ -124,7 +125,8 @@ class FindingCollector:
             paths = tuple(describe_trace(step.trace, system.snapshot.loaded_rules, step.title) for step in steps)
             finding = replace(finding, details=details, steps=paths, failing_step=number)
         if edit is None:
-            return replace(finding, details=(*finding.details, *filter(None, [problem.objection])))
+            reasons = (*owner_note(system.rules, cause.hop), *filter(None, [problem.objection]))
+            return replace(finding, details=(*finding.details, *reasons))
         return with_fix(finding, with_discovery(edit, problem.failures[0]))
 
     def is_reported(self, index: int) -> bool:
@@ -192,7 +194,8 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
     owners = (
         socket.process
         for socket in system.snapshot.sockets
-        if (socket.transport, socket.port) == (flow.transport, flow.port)
+        if (socket.transport, socket.port) == (flow.transport, entry.first.port)
+        if socket.address in (None, entry.first.destination)
     )
     # Only a recording shows where a proxy without rules or known backends passes its clients on.
     ends_at_proxy = app_sees is not None and not entry.proxy and any(map(is_relay, owners))
@@ -208,7 +211,7 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         format_address(flow.family, flow.source),
         system.endpoint(flow.destination, flow.port),
         entry.result,
-        flow.port if ends_at_proxy and question.is_symptom else proxy_port,
+        entry.first.port if ends_at_proxy and question.is_symptom else proxy_port,
         text(None if ends_at_proxy else app_sees),
         is_guess or (view.address is not None and not view.is_certain),
         text(view.address),

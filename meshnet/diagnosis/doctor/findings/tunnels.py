@@ -29,7 +29,7 @@ from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings import tailscale
 from meshnet.diagnosis.doctor.fixes import commands, owner_terms
 from meshnet.diagnosis.doctor.fixes.advice import APPLY_AGAIN
-from meshnet.diagnosis.doctor.fixes.owners import chain_owner
+from meshnet.diagnosis.doctor.fixes.owners import place_owner
 from meshnet.diagnosis.doctor.report import CheckedPath, Finding, Severity
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.simulate.classes import contains
@@ -301,7 +301,7 @@ def _firewall(system: System, trace: Trace, server: int, severity: Severity) -> 
     to, back = (commands.insert_rule(system, start, rule, "allow them") for rule in rules)
     both = to.then(back)
     fix = f"allow them: `{'; '.join(both.commands)}`" if both.commands else ""
-    owner = chain_owner(hop.table, hop.chain)
+    owner = place_owner(system.rules, hop)
     details = (f"{owner.value} regenerates that chain",) if owner else ()
     summary = f"the firewall stops connections to {system.format(server)}: a packet {trace.reason}"
     return Finding("dropped", system.family, summary, details, fix, system.locate(hop), severity=severity)

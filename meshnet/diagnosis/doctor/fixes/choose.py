@@ -15,6 +15,8 @@ from meshnet.diagnosis.doctor.findings.near_miss import late_accept
 from meshnet.diagnosis.doctor.fixes import commands, owner_terms, propose
 from meshnet.diagnosis.doctor.fixes.bans import lifted_ban
 from meshnet.diagnosis.doctor.fixes.commands import Edit
+from meshnet.diagnosis.doctor.fixes.intention import diverts
+from meshnet.diagnosis.doctor.fixes.owners import rule_owner
 from meshnet.diagnosis.doctor.fixes.side_effects import Review, Reviewer
 
 MAX_CANDIDATES = 24
@@ -167,7 +169,8 @@ class Remedies:
     def _find_cures(self, problems: list[Problem], shared: list[Edit]) -> None:
         system = self._system
         for problem in problems:
-            earlier = filter(problem.is_cured_by, [*shared, *(problem.edit for problem in problems if problem.edit)])
+            cures = filter(problem.is_cured_by, [*shared, *(problem.edit for problem in problems if problem.edit)])
+            earlier = (edit for edit in cures if self._keeps_intention(problem, edit))
             candidates = chain(problem.cause.candidates, propose.for_any_failure(system, problem.failures))
             problem.edit = next(earlier, None) or self._best(problem, candidates)
         if first := next((problem.edit for problem in problems if problem.edit and problem.edit.commands), None):
@@ -204,7 +207,7 @@ class Remedies:
             # And a pod that follows its spec has only the rules that its owner asked for.
             keeps_own_rules = problem.refused is not None or (pod is not None and not pod.mismatch)
             hides_cause = keeps_own_rules and any(is_own(hop.rule) for hop in edit.deleted)
-            if hides_cause or not problem.is_cured_by(edit):
+            if hides_cause or not problem.is_cured_by(edit) or not self._keeps_intention(problem, edit):
                 continue
             count = self._count_failures(edit)
             if best is not None and count >= best[0]:
@@ -221,6 +224,14 @@ class Remedies:
             if is_for_one_client or edit.reorders or not count or not edit.commands:
                 break
         return best[1] if best else None
+
+    def _keeps_intention(self, problem: Problem, edit: Edit) -> bool:
+        """Return whether an edit leaves other programs' rules alone, and each request on its way to its server."""
+        if any(rule_owner(self._system.rules, hop) for hop in edit.deleted):
+            return False
+        must_capture = problem.cause.must_capture
+        pairs = ((before, answer(edit.system, before.question)) for before in problem.failures)
+        return not any(diverts(self._system, edit, *pair, must_capture=must_capture) for pair in pairs)
 
     def _count_failures(self, edit: Edit) -> int:
         answers = [answer(edit.system, before.question) for before in self._answers]

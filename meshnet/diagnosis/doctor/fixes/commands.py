@@ -19,7 +19,7 @@ from meshnet.core.rules.ruleset import Chain, Rule, Table
 from meshnet.core.rules.trace import Hop
 from meshnet.diagnosis.conversations.capture_rules import is_own
 from meshnet.diagnosis.conversations.system import System
-from meshnet.diagnosis.doctor.fixes.owners import chain_owner, include_place, is_closed, lasting_addition
+from meshnet.diagnosis.doctor.fixes.owners import include_place, is_closed, lasting_addition, place_owner, rule_owner
 
 BOOT_PROTOCOL = 3  # what `ip route add` uses
 PLAIN_NAME = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
@@ -126,7 +126,8 @@ def _command(system: System, *words: object) -> tuple[str, ...]:
 
 
 def _rule_command(system: System, table: str, chain: str, verbs: tuple[str, str], *words: object) -> tuple[str, ...]:
-    if chain_owner(table, chain) or not all(map(PLAIN_NAME.fullmatch, (*table.split(" ", 1), chain))):
+    is_plain = all(map(PLAIN_NAME.fullmatch, (*table.split(" ", 1), chain)))
+    if place_owner(system.rules, start_of(table, chain)) or not is_plain:
         return ()
     if is_nft(table):
         return _command(system, "nft", verbs[1], "rule", *table.split(), chain, *words)
@@ -175,7 +176,7 @@ def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: 
     verbs, where = (("-I", "insert"), f"before rule {number} of") if number else (("-A", "add"), "at the end of")
     commands = _rule_command(system, place.table, place.chain, verbs, *words)
     description = purpose if commands else f"{purpose} with '{text}' {where} {place.table} {place.chain}"
-    if owner := chain_owner(place.table, place.chain):
+    if owner := place_owner(system.rules, place):
         description = lasting_addition(owner, place, text, purpose)
     return _edit_chain(
         system, place, description, commands, lambda rules: rules.insert(number - 1 if number else len(rules), rule)
@@ -201,10 +202,9 @@ def add_at_hook(system: System, table: str, hook: str, clauses: Iterable[Clause]
 def delete_rule(system: System, hop: Hop) -> Edit:
     assert hop.rule is not None
     words = ("handle", hop.rule.handle) if is_nft(hop.table) else (hop.number,)
-    commands = _rule_command(system, hop.table, hop.chain, ("-D", "delete"), *words) if words[-1] else ()
+    may_delete = words[-1] and not rule_owner(system.rules, hop)
+    commands = _rule_command(system, hop.table, hop.chain, ("-D", "delete"), *words) if may_delete else ()
     description = "delete the rule" if commands else f"delete rule {hop.number} of {hop.table} {hop.chain}"
-    if owner := chain_owner(hop.table, hop.chain):
-        description = f"remove from the configuration of {owner.value} the rule"
     description = f"{description} '{hop.rule.display_text}'"
     edit = _edit_chain(system, hop, description, commands, lambda rules: rules.pop(hop.number - 1))
     return replace(edit, deletes=True, deleted=(hop,))

@@ -54,7 +54,8 @@ from meshnet.diagnosis.doctor.fixes.commands import (
     address_clause,
     insert_rule,
 )
-from meshnet.diagnosis.doctor.fixes.owners import chain_owner, has_changing_port, is_closed
+from meshnet.diagnosis.doctor.fixes.intention import exception_skips_steering
+from meshnet.diagnosis.doctor.fixes.owners import has_changing_port, is_closed, rule_owner
 from meshnet.diagnosis.doctor.fixes.scope import affected_network, served_network
 from meshnet.diagnosis.known_proxies import traits_of
 
@@ -148,7 +149,7 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
         return
     if failure.last is failure.last_request and (late := late_accept(system, failure)):
         yield from _in_right_order(system, failure, late)
-    may_delete = chain_owner(hop.table, hop.chain) is None
+    may_delete = rule_owner(system.rules, hop) is None
     place = owner_terms.lasting_place(system, hop)
     yield from _whole_path(system, failure, hop, place)
     if failure.question.purpose == "share" and failure.is_refused:
@@ -163,7 +164,8 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
     is_specific = failure.is_blocked_by(Port) and owner_terms.asked_client(failure) is None
     if is_specific and may_delete:
         yield commands.delete_rule(system, hop)
-    for clauses in _exceptions(system, failure, hop):
+    exceptions = () if exception_skips_steering(system, failure, hop) else _exceptions(system, failure, hop)
+    for clauses in exceptions:
         yield insert_rule(system, place, [*clauses, ACCEPT], f"accept {commands.joined(clauses).words}")
     if is_stray(system, failure) and may_delete and not is_specific:
         yield commands.delete_rule(system, hop)

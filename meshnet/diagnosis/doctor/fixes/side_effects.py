@@ -13,6 +13,7 @@ from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import proxy_target, source_nat
 from meshnet.diagnosis.doctor.fixes.commands import Edit
+from meshnet.diagnosis.doctor.fixes.intention import diverts
 from meshnet.diagnosis.doctor.map.from_survey import MAX_SERVERS, describe_classes, outcome
 from meshnet.diagnosis.doctor.map.survey import Group, Survey
 from meshnet.diagnosis.doctor.map.traffic_map import group_by
@@ -55,6 +56,11 @@ class Reviewer:
             for change in (*changes, *asked)
             if not (self._is_intended(change.before, change.after, may_capture) or _is_reconnected(edit, change.before))
             if not self._is_joined(edit, change)
+        ]
+        opened = (change for change in (*changes, *asked) if change.after.result == "works" != change.before.result)
+        system = self.survey.system
+        harms += [
+            change for change in opened if diverts(system, edit, change.before, change.after, must_capture=must_capture)
         ]
         moves = (move for change in (*changes, *asked) for move in self._moves(change))
         return Review((*dict.fromkeys(moves), *self._describe(changes or asked)), self._describe(harms))
