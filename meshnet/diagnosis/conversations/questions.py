@@ -12,7 +12,7 @@ from meshnet.core.model.observed.traffic import Attempt
 from meshnet.core.model.value import replace
 from meshnet.core.rules.ruleset import Rule
 from meshnet.core.rules.trace import Hop
-from meshnet.diagnosis.conversations.capture_rules import NO_CAPTURE, Capture, capturing_hop
+from meshnet.diagnosis.conversations.capture_rules import NO_CAPTURE, Capture, capturing_hop, destination_nat
 from meshnet.diagnosis.conversations.system import LOCALHOST, System, parse_own_family
 from meshnet.diagnosis.mesh import MESH_AGENTS
 from meshnet.diagnosis.pod import parse_upstream
@@ -140,7 +140,9 @@ def behind_front(system: System, client: Question) -> list[Question]:
     if client.direction != "inbound" or client.hop or not (sockets := system.sockets_on(flow.transport, flow.port)):
         return []
     addressed = [socket for socket in sockets if socket.address in (None, flow.destination)]
-    fronts = (front for front in front_questions(system) if front.listener in addressed)
+    fronts = [front for front in front_questions(system) if front.listener in addressed]
+    if fronts and destination_nat(system.pod.walk(flow)):
+        return []  # NAT takes the connection past that listener
     return [replace(front, flow=flow, source_mac=client.source_mac) for front in fronts]
 
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from meshnet.core.model import value
 from meshnet.core.model.observed.recording import Recording
 from meshnet.core.model.observed.symptom import Symptom
+from meshnet.core.rules.packet import UDP, Packet
+from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import answer
 from meshnet.diagnosis.conversations.peers import is_private
 from meshnet.diagnosis.conversations.symptoms import has_nat_range, symptom_question
@@ -43,7 +46,13 @@ def diagnose_attempt(
     connections = tuple(socket for socket in recorded if (socket.port, socket.peer_address, socket.peer_port) != client)
     snapshot = replace(snapshot, symptom=symptom, connections=connections)
     diagnosis = without_server_view(diagnose_snapshot(snapshot, settings, thorough=thorough), snapshot)
-    followed = _unless_lost_in_client(followed, diagnosis, snapshot, symptom)
+    system = _system(snapshot, settings, symptom)
+    difference = _difference(system, symptom, followed)
+    is_unconfirmed = symptom.transport == "udp" and followed.is_answered
+    if is_unconfirmed and (
+        _is_lost_in_client(diagnosis, snapshot, symptom) or _is_lost_here(system, symptom, followed)
+    ):
+        followed = _without_delivery(followed)
 
     def explain() -> Finding | None:
         if any(gap.kind in ("rules", "sockets") for gap in diagnosis.unseen):
@@ -61,7 +70,6 @@ def diagnose_attempt(
             followed.spares_small_packets and not followed.failed_onward,
         )
 
-    difference = _difference(_system(snapshot, settings, symptom), symptom, followed)
     return overrule(diagnosis, recording, followed, explain, difference)
 
 
@@ -109,13 +117,37 @@ def _with_rest_of_path(system: System, followed: Followed) -> Followed:
     return replace(followed, path=replace(path, server_sees=None, assumed=True), timeline=timeline)
 
 
-def _unless_lost_in_client(followed: Followed, diagnosis: Diagnosis, snapshot: Snapshot, symptom: Symptom) -> Followed:
-    """Withdraw a datagram's success if the client's own rules stop the reply. No packet confirms that it arrived."""
-    if symptom.transport != "udp" or symptom.source is None or followed.path is None or not followed.is_answered:
-        return followed
+def _is_lost_in_client(diagnosis: Diagnosis, snapshot: Snapshot, symptom: Symptom) -> bool:
+    """Return whether the rules of an attached client's own namespace stop the reply."""
+    if symptom.source is None:
+        return False
     homes = {attached.name for attached in snapshot.attached if attached.link_with(symptom.family, symptom.source)}
-    if not any(error.kind == "lost-reply" and error.namespace in homes for error in diagnosis.with_severity("error")):
-        return followed
+    return any(error.kind == "lost-reply" and error.namespace in homes for error in diagnosis.with_severity("error"))
+
+
+def _is_lost_here(system: System, symptom: Symptom, followed: Followed) -> bool:
+    """Return whether this host discards a local client's reply, given the interface on which it really came in."""
+    seen, reply = followed.departure, followed.reply
+    if symptom.interface:
+        return False
+    question = symptom_question(system, symptom)
+    if seen is None or reply is None:
+        entry = answer(system, question)
+        return entry.is_reply_lost and not entry.onward and entry.blocker is not None
+    # The socket may have closed before its mark was read, so try the marks that choose a route.
+    marks = (symptom.mark, *(rule.mark.number for rule in system.policy_rules if rule.mark))
+    for mark in dict.fromkeys(marks):
+        request = system.pod.walk(value.replace(question.flow, mark=mark))
+        if (request.link, request.source) == (seen.link, seen.source):
+            packet = Packet(reply.family, UDP, *reply.sender, request.source, request.source_port, 0)
+            stop = system.pod.trace(system.pod.receive(packet, reply.link)).stop
+            return stop in (Stop.RULE, Stop.SOURCE_CHECK, Stop.LOCALNET)
+    return False
+
+
+def _without_delivery(followed: Followed) -> Followed:
+    """Withdraw a datagram's success. No packet confirms that its reply reached a socket."""
+    assert followed.path is not None
     summary = "the reply was sent to the client, but nothing shows that its program got it"
     timeline = replace(followed.timeline, end="unclear", result="unknown", summary=summary)
     return replace(followed, timeline=timeline, path=replace(followed.path, result="unknown"), is_answered=False)

@@ -31,6 +31,7 @@ class Exchange:
     replies: tuple[Sighting, ...]
     segments: tuple[Sighting, ...]
     is_cut: bool = False  # later packets of the connection are left out
+    bounces: tuple[Sighting, ...] = ()  # the ICMP errors about a datagram's reply
 
     @property
     def first(self) -> Sighting:
@@ -154,7 +155,9 @@ class Packets:
         to_client = [*backward, *(packet for near, _ in ends for packet in self._datagrams_to.get(near, ()))]
         answers = [packet for packet in to_client if not packet.error and packet.time >= first.time][:1]
         replies = sorted((copy for answer in answers for copy in self._copies(answer)), key=lambda packet: packet.time)
-        return Exchange(tuple(requests), (*self._errors(first), *replies), ())
+        clients = {near for near, _ in ends}
+        bounces = tuple(error for answer in answers for error in self._errors(answer) if error.receiver in clients)
+        return Exchange(tuple(requests), (*self._errors(first), *replies), (), bounces=bounces)
 
     def _connection(self, first: Sighting) -> Exchange:
         requests = self._copies(first)

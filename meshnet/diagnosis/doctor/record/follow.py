@@ -66,6 +66,7 @@ class Followed:
     spares_small_packets: bool = False
     request: Sighting | None = None  # the client's first packet
     departure: Sighting | None = None  # the same packet as it left this host
+    reply: Sighting | None = None  # the first reply as it came in from another host
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,7 @@ def follow_attempt(recording: Recording, snapshot: Snapshot) -> Followed:
         exit_packet=last.exit_packet,
         request=first.exchange.first,
         departure=first.departure,
+        reply=first.incoming_reply,
         spares_small_packets=ending.spares_small_packets,
     )
 
@@ -192,6 +194,8 @@ def _without_onward(hop: RecordedHop) -> _Chain:
         return _Chain(
             (hop,), _unvouched(hop), doubt=f"the recording could have missed a connection that {hop.program} used"
         )
+    if ending.has_failed and hop.is_relay and hop.may_have_looped_back():
+        return _Chain((hop,), ending, doubt=f"a connection of {hop.program} can't be told from other clients'")
     if ending.end == "no-answer" or (ending.has_failed and hop.is_relay):
         ending = replace(ending, summary=f"{ending.summary}, and it did not connect onward")
     elif hop.is_relay and dialogue.answers:

@@ -87,7 +87,7 @@ class RecordedHop(Leg):
     @cached_property
     def is_relay(self) -> bool:
         """Whether the program at the end of this leg acts as a proxy, or stands in for another host."""
-        return self.is_known_relay or (self.is_taken and self.is_intercepted())
+        return self.is_known_relay or (self.is_taken and self.is_intercepted() and not self.is_published())
 
     @cached_property
     def is_known_relay(self) -> bool:
@@ -108,6 +108,10 @@ class RecordedHop(Leg):
     def departure(self) -> Sighting | None:
         """The request as it was routed out of the namespace in which it was first seen."""
         return None if self._departure and self._is_bridge_port(self._departure) else self._departure
+
+    @property
+    def incoming_reply(self) -> Sighting | None:
+        return self._on_link((reply for reply in self._exchange.replies if not reply.error), "in")
 
     @property
     def is_repeated(self) -> bool:
@@ -301,6 +305,17 @@ class RecordedHop(Leg):
 
     def keeps_destination(self) -> bool:
         return any(hop._first.receiver == self._first.receiver for hop in self.earlier)
+
+    def may_have_looped_back(self) -> bool:
+        """Return whether the program may have opened a leg to a listener that this connection has already passed."""
+        passed = {hop._service for hop in (*self.earlier, self)}
+        taker = self._taker()
+        for exchange in candidates(self._packets, self._exchange):
+            other = RecordedHop(self._recording, self._snapshot, self._packets, exchange, len(self.earlier) + 1)
+            sender = other._sender()
+            if other._service in passed and not (sender and taker and sender.name != taker.name):
+                return True
+        return False
 
     def may_have_missed_onward(self) -> bool:
         """Return whether the program may have used a connection whose packets weren't all read."""

@@ -39,7 +39,7 @@ class Leg(Passage):
             return self._conversation()
         if self._is_confirmed_without_reply():
             return self._one_way_conversation()
-        return self._failure_of_request() or self._failure_of_reply() or self._conversation()
+        return self._failure_of_request() or self._failure_of_reply() or self._bounced_reply() or self._conversation()
 
     @property
     def server(self) -> str:
@@ -169,6 +169,14 @@ class Leg(Passage):
         astray = None if self._departure else self._on_link(replies, "out")
         way = f"left by {astray.link}, and " if astray else ""
         return self._missing("reply-astray", f"the reply {way}never reached {self.client}")
+
+    def _bounced_reply(self) -> Ending | None:
+        """Return how a datagram's reply ended that no socket took. Its client may not have waited for one."""
+        for bounce in self._exchange.bounces[:1]:
+            return Ending(
+                "unclear", f"the reply from {self._endpoint(bounce.sender)} was refused with ICMP {bounce.error}"
+            )
+        return None
 
     def _describe_unsent_reply(self, arrival: Sighting) -> str:
         text = "the reply never left this host for the client"

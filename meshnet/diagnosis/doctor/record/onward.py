@@ -105,7 +105,7 @@ def related_sightings(symptom: Symptom, sightings: Sequence[Sighting], milliseco
 
 def _essentials(exchange: Exchange) -> Iterator[Sighting]:
     """Yield the handshake, and the first and last packets of each sort at each point."""
-    yield from (*exchange.requests[:50], *exchange.replies[:50])
+    yield from (*exchange.requests[:50], *exchange.replies[:50], *exchange.bounces[:1])
     groups: dict[object, list[Sighting]] = {}
     for packet in exchange.segments:
         sort = packet.contents[0].kind if packet.contents else bool(packet.size), packet.flags & (FIN | RST)

@@ -134,6 +134,8 @@ def _contradicts(finding: Finding, followed: Followed) -> bool:
         return False
     is_at_request = finding.failing_step == 1
     first = finding.steps[0]
+    if end == "no-answer" and followed.path is not None and followed.path.transport == "udp":
+        return False  # nothing shows that the datagram reached a socket
     if end not in STOPPED_HERE:
         return is_at_request and first.end in LOST_ON_THE_WAY
     if end == "vanished" and finding.failing_step == 2 and first.end == "delivered":

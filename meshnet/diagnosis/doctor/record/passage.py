@@ -13,9 +13,12 @@ from meshnet.core.model.observed.recording import (
     Sighting,
 )
 from meshnet.core.model.observed.sockets import ListeningSocket, Process
+from meshnet.core.rules.extensions.addresses import Address
+from meshnet.core.rules.extensions.nat import Translate
+from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.ruleset import Rule
-from meshnet.diagnosis.conversations.capture_rules import targets
+from meshnet.diagnosis.conversations.capture_rules import of_kind, proxy_target, required, targets
 from meshnet.diagnosis.doctor.record.exchanges import Exchange, Packets
 from meshnet.diagnosis.doctor.record.timeline import Step
 from meshnet.diagnosis.doctor.report import RuleLocation, locate_rule
@@ -54,6 +57,41 @@ class Passage:
         is_here = self.is_taken and not self._entry and not self._place
         return bool(self._tun_owner) or (is_here and not all(map(self._is_own, dialled)))
 
+    def is_published(self) -> bool:
+        """Whether DNAT chose the server, as for a Service. DNAT to loopback for every address is a redirect."""
+        traced = [rule for _, rule in self._rules(self._exchange.requests) if rule]
+        address, port = self._target()
+        for rule in traced or self._snapshot.loaded_rules.ruleset(self._first.family).rules():
+            names_address = any(match.side == "destination" for match in required(rule.matches, Address))
+            if proxy_target(rule, self._first.family) and not names_address:
+                continue
+            for nat in (nat for nat in of_kind(targets(rule), Translate) if nat.kind == "DNAT" and nat.addresses):
+                lowest, highest = nat.ports or (self._first.port, self._first.port)
+                if nat.addresses and nat.addresses[0] <= address <= nat.addresses[1] and lowest <= port <= highest:
+                    return True
+        return False
+
+    def _is_target_unknown(self) -> bool:
+        """Return whether NAT may have changed the destination, although nothing shows the new one."""
+        requests = self._exchange.requests
+        is_seen_after_nat = any(
+            packet.point in ("conntrack", "out") or packet.link == "lo" for packet in requests if not packet.rules
+        )
+        if is_seen_after_nat or self._entry or self._target() != self._first.receiver:
+            return False
+        rules = [rule for _, rule in self._rules(requests) if rule]
+        if not rules and self._depth == 0 and "legacy" in self._snapshot.iptables_variants.values():
+            rules = [
+                rule
+                for rule in self._snapshot.loaded_rules.ruleset(self._first.family).rules()
+                if self._may_match(rule)
+            ]
+        return any(not nat.changes_source for rule in rules for nat in of_kind(targets(rule), Translate))
+
+    def _may_match(self, rule: Rule) -> bool:
+        ports = (match for match in required(rule.matches, Port) if match.side == "destination")
+        return all(any(first <= self._first.port <= last for first, last in match.ranges) for match in ports)
+
     def is_for_this_host(self) -> bool:
         return self._is_own(self._first.destination)
 
@@ -86,6 +124,8 @@ class Passage:
         return [listener.process for listener in self._listeners()]
 
     def _listeners(self) -> list[ListeningSocket]:
+        if not self._exchange.replies and self._is_target_unknown():
+            return []
         address, port = self._target()
         sockets = self._recording.places[self._end_place].sockets
         sockets = tuple(
