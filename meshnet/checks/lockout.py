@@ -17,6 +17,7 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
+from meshnet.diagnosis.relay_sockets import is_relay_socket
 from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.proxy_listeners import NO_PROXY, listener_problem, may_match, serves
 from meshnet.host.proxy_listeners import proxy_problem as proxy_problem
@@ -61,7 +62,8 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
     proxies = {listener for listener in combined.listeners if spec and _belongs_to_proxy(spec, listener)}
     # Clients reach meshnet's own proxy only through its redirects, which a rule for this host's ports doesn't stop.
     own_ports = {port for proxy in combined.policy.proxies.values() for port in proxy.ports()}
-    services = [listener for listener in combined.listeners - proxies if listener.port not in own_ports]
+    others = (listener for listener in combined.listeners - proxies if listener.port not in own_ports)
+    services = [listener for listener in others if _is_service(combined, listener)]
     services.sort(key=lambda listener: (listener.transport, listener.port))
     addresses = [own for own in combined.addresses or FUTURE_ADDRESSES if own.family in combined.intent.families]
     cut_off: dict[ProxyPort, set[tuple[int, Family]]] = {}
@@ -83,6 +85,13 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
     for captures, capture in combined.captures():
         if capture.selector.direction == "in" and (ports := taken.get((captures.name, capture.origin))):
             yield from _describe_taken(combined, captures, capture, ports)
+
+
+def _is_service(combined: CombinedSpecs, listener: ListeningSocket) -> bool:
+    """Return whether a socket waits for clients, unlike those from which a UDP proxy sends or answers."""
+    if listener.transport == "udp" and listener.transparent and listener.address is not None:
+        return any((own.family, own.number) == (listener.family, listener.address) for own in combined.addresses)
+    return not is_relay_socket(listener)
 
 
 def lost_ssh_ports(combined: CombinedSpecs) -> list[int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from meshnet.core.compiler.intent.roles import StatedProxy
 from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
+from meshnet.core.model.own_proxy import PROXY_ID
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 from meshnet.core.rules.conversation import Evidence, ProxyModel
@@ -113,7 +114,8 @@ def proxy_models(system: System, question: Question, socket: ListeningSocket) ->
     if question.direction != "outbound" and not is_known_proxy(system, socket):
         return []
     is_inbound = question.is_for_host or question.is_misdirected
-    if is_inbound and question.flow.port == 53 and of_kind(conditions(question.hop), Port):
+    is_own_proxy = socket.process is not None and socket.process.uid == PROXY_ID
+    if is_inbound and question.flow.port == 53 and (is_own_proxy or of_kind(conditions(question.hop), Port)):
         return []  # a DNS proxy answers for the host
     if stated := loaded.stated_proxy:
         pod = loaded.spec if is_inbound and isinstance(loaded.spec, Spec) else None

@@ -45,6 +45,7 @@ from meshnet.diagnosis.observe.seal_drops import read_seal_drops
 from meshnet.diagnosis.observe.stored_listeners import open_listeners
 from meshnet.diagnosis.observe.traffic import read_activity
 from meshnet.diagnosis.observe.wireguard import read_wireguard
+from meshnet.diagnosis.relay_sockets import is_relay_socket
 from meshnet.diagnosis.snapshot import Attached, InterfaceInfo, Snapshot, Unseen, WireGuard
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.health.proxies import read_health
@@ -235,7 +236,8 @@ def to_attached(observed: AttachedObservation) -> Attached:
 
 
 def _listeners(sockets: tuple[ListeningSocket, ...], network: NetworkConfig) -> tuple[ListeningSocket, ...]:
-    """Leave out the sockets that a UDP proxy binds to other hosts' addresses, only to answer in their names."""
+    """Leave out a UDP proxy's outgoing sockets, and those that it binds to answer in other hosts' names."""
+    sockets = tuple(socket for socket in sockets if not is_relay_socket(socket))
     own = {(address.family, address.number) for link in network.links for address in link.addresses}
     transparent = {socket for socket in sockets if socket.transport == "udp" and socket.transparent}
     foreign = {

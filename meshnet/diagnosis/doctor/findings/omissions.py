@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from meshnet.core.model import value
+from meshnet.core.model.cidr import LINK_LOCAL as IP_LINK_LOCAL
 from meshnet.core.model.cidr import LOOPBACK, MULTICAST, Cidr
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import BACKEND_MARK
@@ -18,12 +19,20 @@ from meshnet.core.rules.extensions.verdicts import Accept, Return
 from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.walk import branches
 from meshnet.diagnosis.conversations.answers import Answer
-from meshnet.diagnosis.conversations.capture_rules import Capture, of_kind, proxy_target, target_ports, unused_chains
+from meshnet.diagnosis.conversations.capture_rules import (
+    Capture,
+    is_own,
+    of_kind,
+    proxy_target,
+    target_ports,
+    unused_chains,
+)
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener, is_privileged, listener_mode
 from meshnet.diagnosis.conversations.questions import Question
 from meshnet.diagnosis.conversations.system import LINK_LOCAL, System
 from meshnet.diagnosis.doctor.findings.causes import Cause, running_proxies, unrouted_mark
 from meshnet.diagnosis.doctor.findings.escapes import diverting_hop
+from meshnet.diagnosis.doctor.findings.severity import is_for_link_local
 from meshnet.diagnosis.mesh import MESH_PORTS
 from meshnet.diagnosis.snapshot import Unseen
 
@@ -121,6 +130,8 @@ def _missing_captures(system: System, answers: Sequence[Answer], other_family: S
     directions = _captured_directions(answers)
     leaking = [answer for answer in other_family if _is_general(answer) and not _is_blocked(system, answer)]
     missing = _captured_directions(leaking) - directions
+    if not _has_clients(system, answers, leaking):
+        missing -= {"inbound"}
     if not is_pod and not system.is_forwarding and "forwarded" in missing:
         missing &= {"outbound"}
     if missing:
@@ -132,6 +143,16 @@ def _missing_captures(system: System, answers: Sequence[Answer], other_family: S
     yield from itertools.islice(_traffic_of_one_family(system, answers, other_family), 1 if directions else 0)
     yield from _unrouted_clients(system, [*answers, *other_family])
     yield from _unused_parts(system, [*answers, *other_family], directions)
+
+
+def _has_clients(system: System, answers: Sequence[Answer], leaking: Sequence[Answer]) -> bool:
+    """Return whether this family has inbound traffic that the other family's rules show to be meant for a proxy."""
+    inbound = [entry.question for entry in leaking if entry.question.direction == "inbound"]
+    if not system.is_pod and all(is_own(question.rule) for question in inbound):
+        return False  # the spec has chosen the addresses
+    if any(entry.question.attempt and entry.question.direction == "inbound" for entry in answers):
+        return True
+    return not all(IP_LINK_LOCAL[4].contains(system.family, own.number) for own in system.addresses.values())
 
 
 def _unrouted_clients(system: System, answers: Sequence[Answer]) -> Iterator[Cause]:
@@ -184,7 +205,9 @@ def _traffic_of_one_family(system: System, answers: Sequence[Answer], others: Se
     expected -= {traffic(answer.question) for answer in answers if answer.question.hop}
     for answer in answers:
         question = answer.question
-        if traffic(question) in expected and answer.result == "works" and not question.sender:
+        if question.sender or (question.is_made_up and is_for_link_local(question)):
+            continue
+        if traffic(question) in expected and answer.result == "works":
             hop = diverting_hop(answer) if question.purpose else None
             summary = f"{traffic(question)} is redirected only for IPv{10 - system.family}"
             yield Cause("one-family", summary, hop=hop, severity="warning")
@@ -252,6 +275,8 @@ def _orphan_chain(system: System) -> str:
         for chain, rules in unused_chains(table):
             # Meshes create one-rule helper chains, such as ISTIO_IN_REDIRECT, even when they don't use them.
             is_helper = system.mesh and len(rules) == 1
+            # A Host spec has its chains in both families, even if it selects traffic in only one.
+            is_helper = is_helper or (not system.is_pod and all(map(is_own, rules)))
             if not is_helper and any(proxy_target(rule, system.family) for rule in rules):
                 return f"chain {chain.name} in table {table.name}"
     return ""

@@ -105,6 +105,19 @@ def _for_capture(survey: Survey, capture: Capture) -> Iterator[Answer]:
         if answers and not captured and (capture.purpose != "mark" or flows.flow.direction == "out"):
             yield answers[0]
             yield from _without_hairpin(survey, answers[0])
+            if capture.purpose == "publish":
+                yield from _admitted_client(survey, answers[0])
+
+
+def _admitted_client(survey: Survey, entry: Answer) -> Iterator[Answer]:
+    """Repeat a refused connection from a client that the rules let in, which shows that they are meant to choose."""
+    flow = entry.flow
+    capture = entry.question.capture
+    if flow.direction == "in" and flow.interface in survey.links:
+        inbound, _ = survey.links[flow.interface]
+        flows = (flows.flow for flows in survey.admitted(flow, inbound.source) if flows)
+        wanted = (other for other in flows if capture is NO_CAPTURE or survey.meets(capture, other))
+        yield from (_ask(survey, other, capture) for other in islice(wanted, 1))
 
 
 def _without_hairpin(survey: Survey, entry: Answer) -> Iterator[Answer]:
@@ -257,6 +270,7 @@ def _for_listeners(survey: Survey) -> Iterator[Answer]:
                 continue
             entry = _ask(survey, flow)
             if socket in applications or not entry.question.hop:
+                yield from _admitted_client(survey, entry)
                 yield entry
 
 
@@ -296,6 +310,7 @@ def _for_source_nat(survey: Survey) -> Iterator[Answer]:
                 yield first
                 if first.is_refused:  # port 443 is made up, and the firewall may be meant to pass only others
                     yield from islice((entry for entry in routed if entry.result == "works"), 1)
+                    yield from _admitted_client(survey, first)
 
 
 def _lost_replies(survey: Survey) -> Iterator[Answer]:

@@ -26,6 +26,7 @@ from meshnet.diagnosis.conversations.questions import Question
 from meshnet.diagnosis.conversations.roles import is_only_redirected
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings.near_miss import accepted_elsewhere, is_selective, late_accept
+from meshnet.diagnosis.doctor.fixes.owners import DOCKER_USER, is_network_policy
 from meshnet.diagnosis.doctor.map.traffic_map import group_by
 from meshnet.diagnosis.doctor.report import Severity
 
@@ -88,6 +89,30 @@ def _is_peer_banned(entry: Answer) -> bool:
     return bool(of_kind(matches, InSet)) or any(match.side == side for match in required(matches, Address))
 
 
+def _is_unwanted(system: System, failure: Answer) -> bool:
+    """Return whether a NetworkPolicy denies a request, or it is for an address that serves only the way out."""
+    if failure.is_refused and is_network_policy(system.rules, failure.blocker):
+        return True
+    return is_for_link_local(failure.question)
+
+
+def is_for_link_local(question: Question) -> bool:
+    """Return whether a connection is for a link-local address of this host, to which no server is bound."""
+    flow = question.flow
+    is_bound = question.listener is not None and question.listener.address == flow.destination
+    is_named = any(match.side == "destination" for match in question.capture.requires(Address))
+    is_link_local = question.is_for_host and LINK_LOCAL[4].contains(flow.family, flow.destination)
+    return is_link_local and not (is_bound or is_named)
+
+
+def _is_singled_out(failure: Answer) -> bool:
+    """Return whether a rule was written to stop just this request, for which only a NAT rule speaks."""
+    blocker = failure.blocker
+    if blocker is None or not failure.is_refused or failure.question.purpose not in ("publish", "share"):
+        return False
+    return blocker.chain == DOCKER_USER or is_selective(blocker)
+
+
 class Weights:
     def __init__(self, system: System, answers: Sequence[Answer]) -> None:
         self._system = system
@@ -115,7 +140,11 @@ class Weights:
 
     def limit(self, failure: Answer) -> Severity | None:
         """Return the highest severity that a failure deserves, or None if it is no problem."""
+        if failure.question.is_made_up and _is_unwanted(self._system, failure):
+            return None
         source = self._source(failure)
+        if source is ExpectedBy.HINT and failure.question.is_made_up and _is_singled_out(failure):
+            return "note"
         if source is None and failure.question.is_made_up and loses_replies(self._system, failure):
             return "note" if self._is_far_fetched(failure) else "warning"
         if source and failure.question.hop and self._may_dial_elsewhere(failure):

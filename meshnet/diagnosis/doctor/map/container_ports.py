@@ -87,7 +87,7 @@ def _listener(service: Service) -> MapListener:
     port = service.port
     address = service.system.bound_to(service.port.address)
     clients = (
-        MapClient(arrival.sender, arrival.result, arrival.sees, _hop(arrival), arrival.uplink)
+        MapClient(arrival.sender, arrival.result, arrival.sees, _hop(arrival), arrival.uplink, open_to=arrival.open_to)
         for arrival in service.arrivals
     )
     return MapListener(port.family, port.transport, address, port.port, "", tuple(dict.fromkeys(clients)), service.name)

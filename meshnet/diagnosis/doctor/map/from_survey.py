@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from meshnet.core.model.cidr import format_address
+from meshnet.core.model.flow import Flow
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.core.model.value import replace
 from meshnet.core.rules.stops import Stop
+from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.conversations.answers import Answer
 from meshnet.diagnosis.conversations.roles import is_only_redirected, is_plain_server
 from meshnet.diagnosis.conversations.system import LINK_LOCAL, System
@@ -241,16 +243,37 @@ def _client_at_any_address(survey: Survey, server: Server, sender: Sender) -> Ma
     return client
 
 
+def _reaches(server: Server, trace: Trace) -> bool:
+    """Another socket may take the connection: one on another address, or a proxy that doesn't relay it."""
+    if server.is_published:
+        return trace.redirected
+    return trace.port == server.port and server.address in (None, trace.destination) and not trace.link
+
+
+def _admitted_clients(survey: Survey, server: Server, sender: Sender, flow: Flow) -> str:
+    classes = survey.admitted(flow, sender.sources)
+    reaching = [flows for flows in classes if flows is None or _reaches(server, survey.ask(flows.flow).first)]
+    return describe_clients(survey.system, sender.name, reaching)
+
+
+def describe_clients(system: System, sender: str, classes: Sequence[FlowClass | None]) -> str:
+    """Return the addresses of the classes from ``Survey.admitted``, or "" if there are none."""
+    if None in classes:
+        return f"some {sender} (unknown)"
+    spans = merge_ranges(span for flows in classes if flows for span in flows.source)
+    if system.family == 4:
+        return ", ".join(_shortened([format_range("ipv4_addr", *span) for span in spans]))
+    return ", ".join(_shortened([format_range("ipv6_addr", *span) for span in spans]))
+
+
 def _client(survey: Survey, server: Server, sender: Sender) -> MapClient:
     entry = survey.ask(server.flow_from(survey.system, sender))
     if _is_off_link(survey.system, server, sender):
         return MapClient(sender.name, "dropped", None)
     if (result := outcome(survey.system, entry).result) not in ("direct", "proxied"):
-        return MapClient(sender.name, result, None)
-    # Another socket may take the connection: one on another address, or a proxy that doesn't relay it.
+        return MapClient(sender.name, result, None, open_to=_admitted_clients(survey, server, sender, entry.flow))
     for trace in (entry.first, entry.last_request):
-        is_delivered = trace.port == server.port and server.address in (None, trace.destination)
-        if trace.redirected if server.is_published else is_delivered and not trace.link:
+        if _reaches(server, trace):
             seen = None if trace.source == entry.flow.source else format_address(trace.family, trace.source)
             return MapClient(sender.name, "direct" if trace is entry.first else "proxied", seen)
     return MapClient(sender.name, "dropped", None)

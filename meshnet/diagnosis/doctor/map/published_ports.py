@@ -15,7 +15,7 @@ from meshnet.core.rules.trace import Hop, Trace
 from meshnet.diagnosis.containers import Container, PublishedPort, Relay
 from meshnet.diagnosis.conversations.capture_rules import source_nat
 from meshnet.diagnosis.conversations.system import System
-from meshnet.diagnosis.doctor.map.from_survey import outcome
+from meshnet.diagnosis.doctor.map.from_survey import describe_clients, outcome
 from meshnet.diagnosis.doctor.map.survey import Survey
 from meshnet.diagnosis.doctor.map.traffic_map import Result
 
@@ -48,6 +48,7 @@ class Arrival:
     rule: Hop | None = None
     is_misrouted: bool = False
     is_refused: bool = False
+    open_to: str = ""  # as in MapClient
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +188,9 @@ class Publications:
         is_distant = flow.direction == "in" and survey.system.egress(flow.source) != flow.interface
         if answer.result != "works":
             result = outcome(survey.system, answer).result
+            for sender in (sender for sender in survey.senders if sender.name == start.sender):
+                admitted = list(survey.admitted(flow, sender.sources))
+                start = replace(start, open_to=describe_clients(survey.system, sender.name, admitted))
             return replace(
                 start, result=result, is_misrouted=is_distant and answer.result == "fails" and not answer.blocker
             )

@@ -33,6 +33,7 @@ SPARE_PORT = 28765
 MAX_DEVICES = 4
 MAX_LISTED_PORTS = 16
 MAX_INTERFACES = 8
+MAX_CLIENT_CLASSES = 32
 OTHER_MAC = "02:ff:ff:ff:ff:fe"
 MAX_CLASSES = 1500
 """For each family. They are shared evenly between the senders."""
@@ -192,6 +193,24 @@ class Survey:
             for flow_class in explore(flows, tests, limit)
             if flow_class and self.meets(capture, flow_class.flow)
         )
+
+    def admitted(self, flow: Flow, sources: Ranges) -> Iterator[FlowClass | None]:
+        """Yield the classes of clients in ``sources`` for which a refused connection works. None means too many."""
+        if flow.direction != "in" or not self.ask(flow).is_refused:
+            return
+        # The simulator doesn't record its tests of a set with several dimensions.
+        compound = (ipset for ipset in self.system.network.sets if len(ipset.dimensions) > 1)
+        members = (member for ipset in compound for member in ipset.members)
+        spans = [(member.cidr.network, member.cidr.last) for member in members if member.cidr]
+
+        def tests(sample: Flow) -> list[Test]:
+            listed = (Test(("source",), sample.source, (span,)) for span in spans[:MAX_CLIENT_CLASSES])
+            return [*self._simulate(sample)[1], *listed]
+
+        clients = FlowClass(flow, sources, ((flow.destination, flow.destination),), ((flow.port, flow.port),))
+        for flows in explore(clients, tests, MAX_CLIENT_CLASSES):
+            if flows is None or self.ask(flows.flow).result == "works":
+                yield flows
 
     def classes(self, groups: list[Group], other: Survey | None = None) -> Iterator[tuple[Group, FlowClass | None]]:
         """Yield classes that are alike here, and also in ``other``. None means that a group has too many."""

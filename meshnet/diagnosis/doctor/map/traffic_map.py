@@ -64,6 +64,7 @@ class MapClient:
     uplink: str = ""
     at: str = ""  # the address that it must dial, if this host's address on its own interface is closed
     is_intercepted: bool = False  # only a rule brings it there
+    open_to: str = ""  # those of a blocked sender's addresses that the rules let in, such as a set's members
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +183,7 @@ def _reached_by(clients: tuple[MapClient, ...]) -> str:
         words = ["everyone" if len(senders) == len(clients) > 1 else ", ".join(senders)]
         words += {"proxied": ["via the proxy"], "unknown": ["(unknown)"]}.get(result, [])
         phrases.append(" ".join(words) + (f" as {sees}" if sees else "") + (f" ({hop})" if hop else ""))
+    phrases += dict.fromkeys(client.open_to for client in clients if client.open_to)
     return "; ".join(phrases) or "nobody"
 
 
