@@ -17,8 +17,8 @@ bare file name is in the folder of the path before it.
    conversation with ``simulate/conversation.py``. ``explain`` uses the same code.
 6. Find the cause. ``diagnosis/doctor/findings/collect.py`` turns each failure into a finding. ``causes.py`` names the
    rule, route, sysctl or socket, and ``severity.py`` weighs it.
-7. Try fixes. ``diagnosis/doctor/fixes/propose.py`` lists changes, ``choose.py`` tries them on the model, and
-   ``side_effects.py`` vetoes one that changes other traffic.
+7. Try fixes. ``diagnosis/doctor/fixes/propose.py`` lists changes, ``choose.py`` tries them on the model,
+   ``intention.py`` vetoes one that changes the server, and ``side_effects.py`` one that changes other traffic.
 8. Report. ``diagnosis/doctor/checks/`` adds the problems that no single connection shows.
    ``diagnosis/doctor/map/from_survey.py`` builds the map, and ``diagnosis/doctor/report.py`` holds and formats the
    result.

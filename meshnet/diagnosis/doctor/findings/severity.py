@@ -90,8 +90,8 @@ def _is_peer_banned(entry: Answer) -> bool:
 
 
 def _is_unwanted(system: System, failure: Answer) -> bool:
-    """Return whether a NetworkPolicy denies a request, or it is for an address that serves only the way out."""
-    if failure.is_refused and is_network_policy(system.rules, failure.blocker):
+    """Return whether a NetworkPolicy denies a connection, or it is for an address that serves only the way out."""
+    if is_network_policy(system.rules, failure.blocker):
         return True
     return is_for_link_local(failure.question)
 

@@ -22,6 +22,8 @@ def diverts(system: System, edit: Edit, before: Answer, after: Answer, *, must_c
 
     ``must_capture``: the fault is that the request misses its proxy, so the edit may bring it there.
     """
+    if before.recaptured and not edit.deletes:
+        return False  # the request may be the proxy's own, which an exemption is meant to take out of its loop
     requests = [(before.first, after.first)]
     if before.onward and after.onward and not before.recaptured:
         requests.append((before.onward[0], after.onward[0]))

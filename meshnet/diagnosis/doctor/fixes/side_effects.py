@@ -57,10 +57,12 @@ class Reviewer:
             if not (self._is_intended(change.before, change.after, may_capture) or _is_reconnected(edit, change.before))
             if not self._is_joined(edit, change)
         ]
-        opened = (change for change in (*changes, *asked) if change.after.result == "works" != change.before.result)
+        cured = (change for change in (*changes, *asked) if change.after.result == "works" != change.before.result)
         system = self.survey.system
         harms += [
-            change for change in opened if diverts(system, edit, change.before, change.after, must_capture=must_capture)
+            change
+            for change in cured
+            if edit.deletes and diverts(system, edit, change.before, change.after, must_capture=must_capture)
         ]
         moves = (move for change in (*changes, *asked) for move in self._moves(change))
         return Review((*dict.fromkeys(moves), *self._describe(changes or asked)), self._describe(harms))

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.netns.diagnosis.faults.hops.site import CONTAINERS, PLACES
+from tests.netns.diagnosis.faults.hops.site import CONTAINERS, PLACES, TUNNEL_TABLE
 from tests.netns.diagnosis.faults.routers.config import Rule
 
 INSIDE = "in the namespace of process .*"
@@ -76,7 +76,29 @@ def flipped_sysctl(_, state, rng):
     return name, "br_netfilter" if name.startswith("bridge") else "forwarding"
 
 
-WEIGHTS = {stray_rule: 12, lost_rule: 4, wrong_nat: 3, wrong_route: 7, wrong_listener: 2, flipped_sysctl: 2}
+def closed_tunnel(_, state, rng):
+    route = f"{rng.choice(('unreachable', 'blackhole'))} default table {TUNNEL_TABLE}"
+    state.hosts["router"].routing[-1] = route
+    return route, f"table {TUNNEL_TABLE}"
+
+
+def closed_interface(_, state, rng):
+    chain = rng.choice(("filter FORWARD", "filter OUTPUT"))
+    line = f"{chain} oif={rng.choice(('wg0', 'wan0', 'lan0'))} proto={rng.choice(('tcp', 'udp'))} drop"
+    state.hosts["router"].rules.insert(0, Rule.parse(line))
+    return line, f"{chain}:1"
+
+
+WEIGHTS = {
+    stray_rule: 12,
+    lost_rule: 4,
+    wrong_nat: 3,
+    wrong_route: 7,
+    wrong_listener: 2,
+    flipped_sysctl: 2,
+    closed_tunnel: 1,
+    closed_interface: 3,
+}
 
 
 def make_change(site, state, rng):

@@ -3,7 +3,8 @@
     pc, nas --- lan0 [ router ] wan0 --- internet
 app, worker --- docker0      wg0 --- office
 
-The tunnel is a veth, which routes as WireGuard does, but has no AllowedIPs.
+The tunnel is a veth, which routes as WireGuard does, but has no AllowedIPs. A mark sends nas's requests for web
+into it, where office answers at web's address. Some DNAT rules take connections past a server that would answer too.
 """
 
 import contextlib
@@ -36,6 +37,7 @@ PLACES = {  # name -> host, network, number
     "isp": ("internet", "wan0", 2),
     "web": ("internet", "far", 80),
     "visitor": ("internet", "far", 50),
+    "mirror": ("office", "far", 80),
 }
 CONTAINERS = ("app", "worker")
 SERVICES = (("tcp", 80), ("udp", 53))
@@ -50,9 +52,18 @@ WANTED = (
     Probe("worker", "app", 80),
     Probe("worker", "nas", 80),
     Probe("worker", "docker0", 22),
+    *(Probe("nas", "web", port, transport) for transport, port in SERVICES),
+    Probe("worker", "nas", 53, "udp"),
+    Probe("worker", "lan0", 22),
+    Probe("lan0", "nas", 53, "udp"),
 )
 UNWANTED = (Probe("visitor", "wan0", 22), Probe("pc", "app", 80), Probe("worker", "office", 80))
+TUNNEL_TABLE = 102
 RULES = """
+    mangle PREROUTING src={nas} dst={web} mark 2
+    nat PREROUTING src={worker} dst={nas} proto=udp port=53 dnat {web} 53
+    nat PREROUTING iif=docker0 dst={lan0} proto=tcp port=22 dnat {nas} 80
+    nat OUTPUT dst={nas} proto=udp port=53 dnat {office} 53
     nat PREROUTING dst={wan0} proto=tcp port=8080 dnat {app} 80
     nat PREROUTING dst={wan0} proto=udp port=53 dnat {app} 53
     nat PREROUTING dst={wan0} proto=tcp port=8081 dnat {nas} 80
@@ -88,10 +99,11 @@ class HopSite(ProbedSite):
         names |= {f"{link}_net": start[family] + {4: "0/24", 6: "/64"}[family] for link, start in NETWORKS.items()}
         super().__init__(stack, family, backend, PLACES, names)
         self._app = stack.enter_context(contextlib.ExitStack())
+        self.intended = {}  # the host that answers each wanted probe while nothing is broken
         self._wire()
         for container in CONTAINERS:
             stack.enter_context(resident_in(self.hosts[container]))
-        for place in ("web", "nas", "office"):
+        for place in ("web", "mirror", "nas", "office"):
             for transport, port in SERVICES:
                 self.serve(stack, place, transport, port)
         self.serve(stack, "lan0", "tcp", 22, everywhere=True)
@@ -116,6 +128,7 @@ class HopSite(ProbedSite):
         router = hosts["router"]
         router.rules += map(Rule.parse, RULES.format(**self.names).strip().splitlines())
         router.routing.append(f"default via {self.names['isp']}")
+        router.routing.append(f"default via {self.names['office']} table {TUNNEL_TABLE}")
         router.sysctls["ipv4/ip_forward" if self.family == 4 else "ipv6/conf/all/forwarding"] = 1
         router.sysctls[f"bridge/bridge-nf-call-{self.iptables}"] = 0
         return State(hosts)
@@ -131,7 +144,10 @@ class HopSite(ProbedSite):
             rules = [(rule.table, rule.chain, rule.text(self.family, is_nft)) for rule in config.rules]
             text = nftables_text(rules, "") if is_nft else iptables_text(rules)
             script = ["nft -f -" if is_nft else f"{self.iptables}-{self.backend}-restore -w 60"]
-            script += [f"{ip} route flush proto boot", *(f"{ip} route add {route}" for route in config.routing)]
+            script += [f"{ip} route flush table all proto boot"]
+            script += [f"{ip} route add {route}" for route in config.routing]
+            if host == "router":
+                script += [f"{ip} rule del pref 1000 || :", f"{ip} rule add fwmark 2 lookup {TUNNEL_TABLE} pref 1000"]
             script += [f"sysctl -qew net/{name}={number}" for name, number in config.sysctls.items()]
             if self._loaded.get(host) != (script, text):
                 self.run("\n".join(script), text, host)

@@ -18,7 +18,12 @@ def working_site(router):
         site = HopSite(stack, *ROUTERS[router])
         site.load(site.healthy())
         wait_until(lambda: len(site.connect(WANTED)) == len(WANTED))
+        site.intended = _servers(site.connect(WANTED))
         yield site
+
+
+def _servers(answers):
+    return {probe: text.split()[0] for probe, text in answers.items()}
 
 
 def ask(site, probe, **options):
@@ -33,17 +38,31 @@ def _break(site, rng):
         state = site.healthy()
         change, pattern = make_change(site, state, rng)
         site.load(state)
-        working = site.connect((*WANTED, *UNWANTED))
+        working = site.connect(WANTED)
         # Nothing on this host can show a fault that keeps another machine from sending.
         mute = [host for host in ("nas", "office") if state.hosts[host].routing != site.healthy().hosts[host].routing]
         if broken := [probe for probe in WANTED if probe not in working and probe.client not in mute]:
-            return change, pattern, rng.choice(broken), working
+            return state, change, pattern, rng.choice(broken)
     raise AssertionError("no change did any harm")
+
+
+def check_fix(site, trial, commands, asked=None):
+    """Run a fix. What it cures must reach its intended server, and what worked must reach the same one as before."""
+    before = _servers(site.connect((*WANTED, *UNWANTED)))
+    site.run_fix(commands)
+    after = _servers(site.connect((*WANTED, *UNWANTED)))
+    trial.fixes += 1
+    trial.opened += [f"{commands} lets in {probe}" for probe in UNWANTED if probe in after and probe not in before]
+    for probe in WANTED:
+        allowed = {before.get(probe), site.intended[probe]} - {None}
+        is_needed = probe == asked or probe in before or probe in after
+        if is_needed and after.get(probe) not in allowed:
+            trial.uncured.append(f"after {commands}, {after.get(probe, 'no server')} answers {probe}")
 
 
 def run_trial(site, name):
     """The name is also the seed."""
-    change, pattern, probe, before = _break(site, random.Random(name))
+    state, change, pattern, probe = _break(site, random.Random(name))
     site.connect([])
     site.run("conntrack -F")
     diagnosis = ask(site, probe, watch=1, on_watching=lambda: site.connect([probe]))
@@ -51,11 +70,8 @@ def run_trial(site, name):
     trial = Trial(name, change, diagnosis.text(), bool(re.search(pattern, str(cause), re.DOTALL)))
     trial.wrong_cells = [f"it fails, but doctor says: {path}" for path in diagnosis.checked if path.result == "works"]
     if cause and cause.commands:
-        site.run_fix(cause.commands)
-        after = site.connect((*WANTED, *UNWANTED))
-        trial.fixes = 1
-        trial.opened = [f"the fix lets in {other}" for other in UNWANTED if other in after and other not in before]
-        trial.uncured = [
-            f"{other} fails after the fix" for other in (probe, *before) if other in WANTED and other not in after
-        ]
+        check_fix(site, trial, cause.commands, probe)
+        site.load(state)
+    if commands := [command for finding in meshnet.doctor(netns=site.netns) for command in finding.commands]:
+        check_fix(site, trial, commands)
     return trial
