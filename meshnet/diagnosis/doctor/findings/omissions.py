@@ -128,9 +128,12 @@ def _missing_captures(system: System, answers: Sequence[Answer], other_family: S
     """Yield what the other family, an unused chain or an idle proxy listener shows to be missing."""
     is_pod, family = system.is_pod, system.family
     directions = _captured_directions(answers)
+    everything = [*answers, *other_family]
+    # A Host's rule for `private` or a prefix covers this host's own address in only one family, as the spec asks.
+    other_family = [entry for entry in other_family if is_pod or not _is_inbound_by_spec(entry.question)]
     leaking = [answer for answer in other_family if _is_general(answer) and not _is_blocked(system, answer)]
     missing = _captured_directions(leaking) - directions
-    if not _has_clients(system, answers, leaking):
+    if not _has_clients(system, answers):
         missing -= {"inbound"}
     if not is_pod and not system.is_forwarding and "forwarded" in missing:
         missing &= {"outbound"}
@@ -141,15 +144,16 @@ def _missing_captures(system: System, answers: Sequence[Answer], other_family: S
         yield Cause("one-family", summary, details, severity="error" if is_pod else "warning")
         return
     yield from itertools.islice(_traffic_of_one_family(system, answers, other_family), 1 if directions else 0)
-    yield from _unrouted_clients(system, [*answers, *other_family])
-    yield from _unused_parts(system, [*answers, *other_family], directions)
+    yield from _unrouted_clients(system, everything)
+    yield from _unused_parts(system, everything, directions)
 
 
-def _has_clients(system: System, answers: Sequence[Answer], leaking: Sequence[Answer]) -> bool:
-    """Return whether this family has inbound traffic that the other family's rules show to be meant for a proxy."""
-    inbound = [entry.question for entry in leaking if entry.question.direction == "inbound"]
-    if not system.is_pod and all(is_own(question.rule) for question in inbound):
-        return False  # the spec has chosen the addresses
+def _is_inbound_by_spec(question: Question) -> bool:
+    return question.direction == "inbound" and is_own(question.rule)
+
+
+def _has_clients(system: System, answers: Sequence[Answer]) -> bool:
+    """Return whether this family has an address that clients can use. A link-local one serves only the way out."""
     if any(entry.question.attempt and entry.question.direction == "inbound" for entry in answers):
         return True
     return not all(IP_LINK_LOCAL[4].contains(system.family, own.number) for own in system.addresses.values())

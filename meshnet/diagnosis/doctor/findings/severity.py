@@ -9,6 +9,7 @@ from meshnet.core.model.cidr import LINK_LOCAL
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.addrtype import AddressType
 from meshnet.core.rules.extensions.ipset import InSet
+from meshnet.core.rules.extensions.mac import FromMac
 from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.extensions.reject import Reject
 from meshnet.core.rules.extensions.verdicts import Drop, Jump
@@ -29,6 +30,7 @@ from meshnet.diagnosis.doctor.findings.near_miss import accepted_elsewhere, is_s
 from meshnet.diagnosis.doctor.fixes.owners import DOCKER_USER, is_network_policy
 from meshnet.diagnosis.doctor.map.traffic_map import group_by
 from meshnet.diagnosis.doctor.report import Severity
+from meshnet.simulate.classes import contains
 
 WEB_PORTS = (80, 443)
 
@@ -113,6 +115,19 @@ def _is_singled_out(failure: Answer) -> bool:
     return blocker.chain == DOCKER_USER or is_selective(blocker)
 
 
+def _is_banned(failure: Answer) -> bool:
+    """Return whether a rule stops a request by its client, its server, or a port that nothing shows to be needed."""
+    flow = failure.flow
+    if failure.last is not failure.last_request:
+        return False
+    if any(map(failure.is_blocked_by, (Address, InSet, FromMac))):
+        return True
+    if not failure.is_blocked_by(Port) or failure.question.listener or flow.port in (*WEB_PORTS, 53):
+        return False
+    ports = required(conditions(failure.blocker), Port)
+    return any(match.side == "destination" and contains(match.ranges, flow.port) for match in ports)
+
+
 class Weights:
     def __init__(self, system: System, answers: Sequence[Answer]) -> None:
         self._system = system
@@ -143,12 +158,14 @@ class Weights:
         if failure.question.is_made_up and _is_unwanted(self._system, failure):
             return None
         source = self._source(failure)
-        if source is ExpectedBy.HINT and failure.question.is_made_up and _is_singled_out(failure):
-            return "note"
         if source is None and failure.question.is_made_up and loses_replies(self._system, failure):
             return "note" if self._is_far_fetched(failure) else "warning"
         if source and failure.question.hop and self._may_dial_elsewhere(failure):
             return "unknown"
+        if failure.question.is_made_up and source is ExpectedBy.HINT and _is_singled_out(failure):
+            return "note"
+        if failure.question.is_made_up and source is ExpectedBy.VARIANT and _is_banned(failure):
+            return "note"
         return SEVERITY[source][self._outcome(failure).value - 1] if source else None
 
     def _is_far_fetched(self, failure: Answer) -> bool:
