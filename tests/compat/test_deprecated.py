@@ -66,11 +66,11 @@ def test_unsafe_combination_is_refused(bench, line, replacement):
 def test_uninstall_at_end(bench):
     bench.write_entry()
     with bench.background(f"meshnet cni watch --entry entry.json --uninstall-at-end {bench.node}") as agent:
-        conflist = bench.folder / "net.d/10-mesh.conflist"
-        assert any("meshnet-cni" in conflist.read_text() for _ in agent.stderr)
+        copy = bench.folder / "net.d/10-mesh.by-meshnet.conflist"
+        assert any(copy.exists() for _ in agent.stderr)
         agent.terminate()
         assert agent.wait(60) == 0
-    assert "meshnet-cni" not in conflist.read_text()
+    assert not copy.exists()
 
 
 @pytest.mark.slow

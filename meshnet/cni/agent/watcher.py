@@ -1,4 +1,4 @@
-"""The node agent (``meshnet cni watch``): reinstalls the plugin when another program overwrites the configuration."""
+"""The node agent (``meshnet cni watch``): keeps the plugin in the pods' network while other programs change it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from meshnet.cni.install.agents import Agent
 from meshnet.cni.install.installer import DesiredState, Installer
 from meshnet.cni.install.manifests import HEARTBEAT_SUFFIX
 from meshnet.cni.install.node import credentials_path, injector_notes, installed_config, why_not_ready
+from meshnet.cni.install.node_files import Step, Write
 from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.install.trial import BrokenPluginError
 from meshnet.cni.kubernetes import Api, in_cluster_account_dir
@@ -28,6 +29,9 @@ POLL_SECONDS = 1.0
 
 MAX_BACKOFF_SECONDS = 60.0
 API_TIMEOUT_SECONDS = 3.0
+
+PROVIDER_RESTART_SECONDS = 5.0
+"""How long the copy of a network outlives its original. A provider may delete its file before it writes a new one."""
 
 DELETION_WAIT_SECONDS = 2.0
 """How long a stopping agent waits for its DaemonSet's deletion event, which has usually arrived already."""
@@ -86,7 +90,7 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
         daemon_set.start()
         for note in injector_notes(desired.entry.get("interception") or {}):
             log(note)
-    installer = Installer(desired, log)
+    installer = Installer(replace(desired, is_watched=True), log)
     taint_remover = TaintRemover(options.taint, options.node, desired.paths, log)
     taint_backoff = Backoff()
     agent = Agent(desired.paths.mounted_conf_dir)
@@ -192,6 +196,8 @@ class Watcher:
         self._last_problem = ""
         self._backoff = 0.0
         self._last_write: float | None = None
+        self._written_texts: dict[str, str] = {}
+        self._network_lost_at: float | None = None
 
     def run(self, on_installed: Callable[[], None] = lambda: None) -> None:
         """Poll until ``wait`` returns False."""
@@ -216,6 +222,8 @@ class Watcher:
             return True
         if self._last_write is not None and now < self._last_write + self._backoff:
             return False
+        if self._awaits_provider(now):
+            return False
         try:
             plan = self._installer.install(allow_partial=True)
         except MeshnetError as error:
@@ -227,14 +235,28 @@ class Watcher:
             return False
         self._last_problem = ""
         wrote_config = bool(plan.entry_steps)
-        if wrote_config:
+        if not all(map(self._follows_own_write, plan.entry_steps)):
             self._record_write(now)
             for notice in plan.notices:
                 self._log(notice)
+        self._written_texts |= {step.path: step.after for step in plan.entry_steps if isinstance(step, Write)}
         # After a write, clear the fingerprint to force a full check at the next poll. Another program may already
         # have changed the files again.
         self._last_fingerprint = None if wrote_config else fingerprint
         return True
+
+    def _awaits_provider(self, now: float) -> bool:
+        """Return whether the network's file has vanished so recently that its provider may just be restarting."""
+        if not self._installer.has_lost_network():
+            self._network_lost_at = None
+            return False
+        if self._network_lost_at is None:
+            self._network_lost_at = now
+        return now < self._network_lost_at + PROVIDER_RESTART_SECONDS
+
+    def _follows_own_write(self, step: Step) -> bool:
+        """Return whether a step updates a file that no other program has touched, which is no reason to back off."""
+        return isinstance(step, Write) and step.before == self._written_texts.get(step.path)
 
     def _record_write(self, now: float) -> None:
         """Record a write to the configuration. Double the backoff if the last write was recent, otherwise reset it."""

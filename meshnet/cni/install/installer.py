@@ -20,7 +20,7 @@ from meshnet.cni.install.agents import is_agent_running
 from meshnet.cni.install.conflist import PLUGIN_TYPE
 from meshnet.cni.install.network_files import BACKUP_SUFFIX as BACKUP_SUFFIX
 from meshnet.cni.install.network_files import NetworkFiles
-from meshnet.cni.install.networks import CONFIG_EXTENSIONS, Network
+from meshnet.cni.install.networks import CONFIG_EXTENSIONS, Network, list_networks
 from meshnet.cni.install.node_files import (
     BINARY_NAME,
     CopyPlugin,
@@ -55,6 +55,7 @@ class DesiredState:
     ``build_dir``: the directory with the plugin's files, or "" if the binary is already on the node.
     ``service_account_dir``: the directory with the token, or "" if the plugin does not use the Kubernetes API.
     ``former_paths``: other places from which ``uninstall`` removes the plugin.
+    ``is_watched``: an agent keeps following the network's file, so the entry can go in a copy of it.
     """
 
     paths: NodePaths
@@ -62,6 +63,7 @@ class DesiredState:
     build_dir: str = ""
     service_account_dir: str = ""
     former_paths: tuple[NodePaths, ...] = ()
+    is_watched: bool = False
 
     def __post_init__(self) -> None:
         if self.build_dir and not os.path.isfile(f"{self.build_dir}/{BINARY_NAME}"):
@@ -250,6 +252,11 @@ class Installer:
         paths += [self._paths.root + directory for directory in bin_dirs]
         return (*conf_dirs, *((path, _file_fingerprint(path)) for path in sorted(paths)))
 
+    def has_lost_network(self) -> bool:
+        """Return whether meshnet's copy is the only network for pods that is left."""
+        has_network = not all(network.unsuitable_reason for network in list_networks(self._conf_dir))
+        return not has_network and NetworkFiles(self._conf_dir).has_orphaned_copy()
+
     def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
             if isinstance(step, Write) and step.target != step.path:
@@ -305,11 +312,15 @@ class Installer:
         files = NetworkFiles(self._conf_dir)
         files.refresh_copies()
         files.restore_renamed_files()
-        copied_file = files.add_entry(placement.network, entry, can_add_file=placement.can_add_file)
+        # podman and nerdctl select a network by its name, which two files must not share.
+        prefers_copy = self._desired.is_watched and not self._paths.network
+        copied_file = files.add_entry(
+            placement.network, entry, can_add_file=placement.can_add_file, prefers_copy=prefers_copy
+        )
         for network in placement.skipped:  # the runtime may return to one of these
             with contextlib.suppress(NotReady):
                 if files.find_entry(network) and not network.unsuitable_reason:
-                    files.add_entry(network, entry)
+                    files.add_entry(network, entry, can_add_file=placement.can_add_file)
         return files.steps(), (*placement.notices, *_network_notices(placement.network, copied_file))
 
     def _build_entry(self) -> dict[str, Any]:

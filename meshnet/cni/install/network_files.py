@@ -2,6 +2,8 @@
 
 Other programs find their files by name, so none is renamed. The entry goes in the first of these places that fits:
 
+- a copy of a list that sorts just before it, if an agent keeps that copy up to date. Network providers rewrite their
+  file whenever they start, which would remove an entry from the list itself;
 - the "plugins" of a list;
 - a file in the list's folder of plugins, if the list has no "plugins";
 - the main network of Multus, so that Multus can still withdraw by deleting its own file;
@@ -73,9 +75,29 @@ class NetworkFiles:
             sorted(steps, key=lambda step: 2 if isinstance(step, Remove) else int(not names_plugin(step.after)))
         )
 
-    def add_entry(self, network: Network, entry: dict[str, Any], *, can_add_file: bool = True) -> str:
-        """Put the entry in a network. Return the name of the file that had to be copied for that, or ""."""
+    def add_entry(
+        self, network: Network, entry: dict[str, Any], *, can_add_file: bool = True, prefers_copy: bool = False
+    ) -> str:
+        """Put the entry in a network. Return the name of the file that had to be copied for that, or "".
+
+        With ``prefers_copy``, a list gets a copy instead of an edit. A list that already has a copy always keeps it.
+        """
         file = self._restored_names.get(network.file, network.file)
+        if not can_add_file:
+            self._remove_copy(_copy_name(file))
+        wants_copy = can_add_file and (prefers_copy or self._has_copy(file))
+        with self._naming(file):
+            if wants_copy and self._is_inline_list(file) and not multus.is_multus(network):
+                reject_conflicts(network.plugins)
+                self._move_entry_to_copy(file, entry)
+                return ""
+        copied_file = self._add_in_place(network, file, entry, can_add_file)
+        if can_add_file and multus.is_multus(network) and not copied_file:
+            self._copy_main_network(file, entry, prefers_copy)
+        return copied_file
+
+    def _add_in_place(self, network: Network, file: str, entry: dict[str, Any], can_add_file: bool) -> str:
+        """Edit the file or Multus's main network. Return the name of the file that had to be copied instead, or ""."""
         with self._naming(file):
             text = self._text(file)
             main_file = self._multus_main_file(text)
@@ -99,7 +121,7 @@ class NetworkFiles:
     def find_entry(self, network: Network) -> dict[str, Any] | None:
         """Return the entry that a network runs, with the name and version that the runtime adds to it, or None."""
         with self._naming(network.file):
-            text = self._read(_copy_name(network.file)) if _is_single_plugin_name(network.file) else None
+            text = self._read(_copy_name(network.file)) if self._has_copy(network.file) else None
             text = text or self._text(network.file)
             if "type" in (members := parse_members(text)) and "plugins" not in members:
                 main_file = self._multus_main_file(text)
@@ -127,13 +149,18 @@ class NetworkFiles:
                 continue  # the original is still being written
             try:
                 entry = find_entry(self._text(copy))
-                new_text = wrap_in_list(remove_nested_entries(text), entry) if text and entry else ""
+                new_text = self._copy_text(source, entry) if text and entry else ""
             except NotReady:
                 new_text = ""
             if new_text:
                 self._write(copy, new_text, f"update {self._path(copy)} from {source}", source)
             else:
                 self._remove_copy(copy)
+
+    def has_orphaned_copy(self) -> bool:
+        """Return whether the original of a copy is gone."""
+        copies = (name for name in list_directory(self._directory) if name.endswith(COPY_SUFFIX))
+        return not all(self._exists(self._source_of(copy)) for copy in copies)
 
     def restore_renamed_files(self) -> None:
         """Give back the names that an earlier release took, and keep the plugin in those networks with a copy."""
@@ -153,6 +180,8 @@ class NetworkFiles:
         for file in (*self._edits, *list_directory(self._directory)):
             if file.endswith(COPY_SUFFIX):
                 self._remove_copy(file)
+            elif COPY_SUFFIX in file:  # another program, such as Cilium, has renamed the copy
+                self._remove(file)
             elif file.endswith(BACKUP_SUFFIX) and self._is_superseded(file):
                 self._remove(file)
         for file in dict.fromkeys((*self._edits, *files_naming_plugin(self._directory))):
@@ -206,13 +235,49 @@ class NetworkFiles:
         return bool(new_text)
 
     def _add_to_copy(self, file: str, entry: dict[str, Any], can_add_file: bool) -> None:
-        new_text = wrap_in_list(remove_nested_entries(self._text(file)), entry)
+        new_text = self._copy_text(file, entry)
         if not can_add_file:
             raise NotReady(
                 "adding the plugin requires a copy of this file, and containerd would attach pods to both",
                 "convert the file to a .conflist, or set containerd's max_conf_num to 1",
             )
         self._write_entry(_copy_name(file), new_text, source=file)
+
+    def _move_entry_to_copy(self, file: str, entry: dict[str, Any]) -> None:
+        """Write the copy of a list, and take out the entry that ``install`` or an earlier release gave the list."""
+        self._add_to_copy(file, entry, can_add_file=True)
+        self._remove_entries_from(file)
+        own_file = f"{parse_members(self._text(file))['name'].data}/{FOLDER_FILE}"
+        if self._exists(own_file):
+            self._remove(own_file)
+
+    def _copy_main_network(self, multus_file: str, entry: dict[str, Any], prefers_copy: bool) -> None:
+        """Copy Multus's main network. At each start, Multus rewrites its own file from the first of the others."""
+        main_file = self._main_network_file(multus_file)
+        if main_file > multus_file and (prefers_copy or self._has_copy(main_file)):
+            with contextlib.suppress(NotReady):  # pods have the plugin without it
+                self._add_to_copy(main_file, entry, can_add_file=True)
+
+    def _main_network_file(self, multus_file: str) -> str:
+        """Return the provider's file from which Multus has taken its main network, or ""."""
+        text = self._text(multus_file)
+        if main_file := self._multus_main_file(text):
+            return self._source_of(main_file) if main_file.endswith(COPY_SUFFIX) else main_file
+        names = [json.loads(delegate).get("name") for delegate in multus.delegates(text)[:1]]
+        others = (other for other in list_networks(self._directory) if not multus.is_multus(other))
+        return next((other.file for other in others if other.name in names), "")
+
+    def _copy_text(self, file: str, entry: dict[str, Any]) -> str:
+        """Return a file's network as a list that ends with the entry."""
+        text = remove_nested_entries(self._text(file))
+        is_single_plugin = _is_single_plugin_name(file) and "plugins" not in parse_members(text)
+        return wrap_in_list(text, entry) if is_single_plugin else add_entry(text, entry)
+
+    def _is_inline_list(self, file: str) -> bool:
+        return "plugins" in parse_members(self._text(file))
+
+    def _has_copy(self, file: str) -> bool:
+        return self._exists(_copy_name(file)) and self._source_of(_copy_name(file)) == file
 
     def _multus_main_file(self, text: str) -> str:
         """Return the file in this directory from which Multus reads its main network, or ""."""
@@ -247,7 +312,7 @@ class NetworkFiles:
         return self._exists(original) or self._exists(f"{original.rpartition('.')[0]}.conflist")
 
     def _source_of(self, copy: str) -> str:
-        names = [copy.removesuffix(COPY_SUFFIX) + ending for ending in SINGLE_PLUGIN_EXTENSIONS]
+        names = [copy.removesuffix(COPY_SUFFIX) + ending for ending in CONFIG_EXTENSIONS]
         return next((name for name in names if self._exists(name)), names[0])
 
     def _remove_copy(self, copy: str) -> None:

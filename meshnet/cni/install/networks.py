@@ -22,7 +22,7 @@ CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 SINGLE_PLUGIN_EXTENSIONS = (".conf", ".json")
 
 COPY_SUFFIX = ".by-meshnet.conflist"
-"""Replaces the extension in meshnet's copy of a single-plugin configuration, which then sorts just before it."""
+"""Replaces the extension in meshnet's copy of a network's file. The copy then sorts just before the original."""
 
 SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or use --networks DIR to search another directory"
 DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
