@@ -302,7 +302,7 @@ def _accepts(listener: ListeningSocket, proxy: ProxyPort, interface_address: Int
         (listener.transport, listener.port) == (proxy.transport, proxy.port)
         and family in listener.families
         and listener.address in (None, target)
-        and (listener.transparent or not proxy.transparent)
+        and (listener.may_be_transparent or not proxy.transparent)
     )
 
 

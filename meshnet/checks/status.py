@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from meshnet.checks.loopback_drops import guarded_client_warnings
 from meshnet.checks.other_rules import Reading, passed_rules
-from meshnet.checks.sysctls import sysctl_problems
+from meshnet.checks.sysctls import late_sysctl_problems, sysctl_problems
 from meshnet.checks.vpns import vpn_mark_warnings
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.reconciler.session import Session
@@ -25,6 +25,7 @@ class StatusChecks:
     """The checks of one ``status``, which share one reading of other programs' rules."""
 
     def __init__(self, session: Session) -> None:
+        self._session = session
         self._namespace = session.namespace
         self._reading = Reading(session)
         self._warnings: list[str] = []
@@ -41,6 +42,8 @@ class StatusChecks:
     def complete(self, status: Status) -> Status:
         """Add the problems of the running ``unwrap`` commands, and all warnings."""
         unmet = list(status.unmet)
+        if status.unstored:
+            unmet += (Unmet("", problem) for problem in late_sysctl_problems(self._session))
         unwraps = [proxy for proxy in status.health if proxy.program == "unwrap" and not proxy.container]
         if unwraps:
             with self._warning_on_failure():

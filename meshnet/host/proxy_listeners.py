@@ -62,7 +62,7 @@ def may_match(capture: Capture, family: Family) -> bool:
 
 def serves(listener: ListeningSocket, capture: Capture, family: Family) -> bool:
     """TPROXY and a local redirect deliver to localhost, and other redirects to the address of the interface."""
-    if family not in listener.families or (capture.action == "tproxy" and not listener.transparent):
+    if family not in listener.families or (capture.action == "tproxy" and not listener.may_be_transparent):
         return False
     if listener.address is None:
         return True
@@ -76,5 +76,5 @@ def listener_problem(listeners: Iterable[ListeningSocket], families: set[Family]
     other = next((listener for listener in listeners if families & set(listener.families)), None)
     if other is None:
         return NO_PROXY
-    lacks_option = transparent and not other.transparent
+    lacks_option = transparent and not other.may_be_transparent
     return f"the proxy on {other} " + ("lacks IP_TRANSPARENT" if lacks_option else "has the wrong address")

@@ -77,6 +77,9 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
         settings = parse_settings(arguments, environment)
         return _dispatch(settings)
     except MeshnetError as error:
+        from meshnet.core.model.backend_advice import INIT_OPTIONS, reworded
+
+        error.hint = reworded(error.hint, INIT_OPTIONS)
         for line in error.lines():
             _log(line)
         if _asks_for_json(arguments, environment):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshnet.cni.agent.waiting import PROXY_CONTAINER as PROXY_CONTAINER
+from meshnet.cni.plugin.pod_sysctls import INJECTED_ANNOTATION as INJECTED_ANNOTATION
+
 Object = dict[str, Any]
 
-INJECTED_ANNOTATION = "meshnet/injected"
-PROXY_CONTAINER = "meshnet-proxy"
 PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
 
 

@@ -22,6 +22,8 @@ from tests.cni.api import FakeApi, injected_pod, self_signed_certificate
 
 BUDGET = 1.03
 """For each row's CPU time, as a ratio to the release."""
+STATUS_BUDGET = 1.4
+"""For the CPU time of a repeated STATUS, as a ratio to VERSION."""
 MORE_ROUNDS = 3
 """These runs are short and their budget is close. In 21 rounds, a shared machine moves a ratio by 0.02 either way."""
 REPLICAS = [f"web-{number}" for number in range(1000)]
@@ -58,6 +60,10 @@ def run(rounds: int) -> bool:
                 track_connections()
             busy = in_turns([partial(time_plugin, "API, busy node", api_settings, directory)], builds, rounds)
         within_budget = report(release | busy[0], checkout | busy[1])
+        (idle,) = in_turns([partial(time_status, directory)], builds[1:], rounds)
+        _, status_ratio = ratios(idle["STATUS"], idle["VERSION"])
+        print(f"CPU time of a repeated STATUS / VERSION: {status_ratio:.2f} (budget {STATUS_BUDGET})")
+        within_budget = within_budget and status_ratio <= STATUS_BUDGET
         if PACKED_DIR.exists():
             source, packed = (samples["ADD, static"] for samples in in_turns([static], [builds[1], PACKED_DIR], rounds))
             print(f"packed ADD / source ADD: {ratios(packed, source)[0]:.2f}")
@@ -126,6 +132,13 @@ def time_plugin(label: str, settings: dict[str, object], directory: Path, build:
             f"ADD, {label}": call(CNI_COMMAND="ADD", expect=": intercepted"),
             f"DEL, {label}": call(CNI_COMMAND="DEL", expect="record deleted"),
         }
+
+
+def time_status(directory: Path, build: Path) -> Timings:
+    config = {"cniVersion": "1.1.0", "name": "bench", "interception": {}}
+    config |= {"stateDir": f"{directory}/state", "logFile": f"{directory}/log"}
+    call = partial(time_command, build / "meshnet-cni", stdin=json.dumps(config))
+    return {verb: call(CNI_COMMAND=verb) for verb in ("STATUS", "VERSION")}
 
 
 def time_explain(build: Path) -> Timings:

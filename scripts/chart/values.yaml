@@ -4,6 +4,9 @@
 image: ""
 # The Kubernetes distribution: standard, gke, openshift, k3s, microk8s or minikube.
 profile: standard
+# The nodes' directories of CNI plugin binaries and of network configurations. Empty means the profile's.
+binaries: ""
+networks: ""
 # Default spec fields for all pods, such as {profile: meshnet}.
 interception: {}
 # Pods in these namespaces are never intercepted.
@@ -14,7 +17,8 @@ logLevel: info
 backend: auto
 # The key of a taint to remove from each node once the plugin is ready there.
 taint: ""
-# What to do with pods that lack their rules: report, apply, label or delete. Empty turns repair off.
+# What to do with pods that lack their rules: waiting, report, apply, label, delete or none. Empty means waiting, which
+# writes the rules of the pods that can't start without them.
 repair: ""
 # On upgrades, start each new agent before stopping the old one.
 surge: true

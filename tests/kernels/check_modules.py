@@ -134,13 +134,11 @@ def test_cgroups_work_on_every_kernel(host):
 @pytest.mark.parametrize(
     ("module", "arguments", "code"),
     [
-        ("inet_diag", ["status"], 3),
-        ("udp_diag", ["doctor"], 0),
         ("veth", ["verify", "-"], 3),
         ("nfnetlink_log", ["trace", "--out", "--dst", NEIGHBOUR], 3),
         ("nf_conntrack_netlink", ["remove", "--drain"], 3),
     ],
-    ids=["inet_diag", "udp_diag", "veth", "nfnetlink_log", "nf_conntrack_netlink"],
+    ids=["veth", "nfnetlink_log", "nf_conntrack_netlink"],
 )
 def test_commands_name_the_module(scratch, module, arguments, code):
     namespace = scratch()

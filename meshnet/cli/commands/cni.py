@@ -17,7 +17,7 @@ from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.agent import watcher
 from meshnet.cni.agent.evictions import Evictor
 from meshnet.cni.agent.metrics import format_metrics, write_atomically
-from meshnet.cni.agent.repair import POLICIES, PodReport, Policy, repair_node
+from meshnet.cni.agent.repair import ALL_POLICIES, PodReport, Policy, repair_node
 from meshnet.cni.agent.repair_loop import RepairLoop, format_reports
 from meshnet.cni.install import manifests as builder
 from meshnet.cni.install.installer import DesiredState, Installer, InstallPlan
@@ -201,10 +201,12 @@ def ready(ready_file: str, **options: Any) -> int:
 @click.option("--node", metavar="NAME", required=True, help="The node's name in Kubernetes.")
 @click.option(
     "--policy",
-    type=click.Choice(POLICIES),
+    type=click.Choice(ALL_POLICIES),
     default="report",
     show_default=True,
-    help="What to do with pods whose rules are missing or wrong.",
+    envvar=builder.REPAIR_POLICY_VARIABLE,
+    help="What to do with pods whose rules are missing or wrong. waiting is like apply, but only for the pods that "
+    f"can't start without their rules. ${builder.REPAIR_POLICY_VARIABLE} replaces the default.",
 )
 @click.option(
     "--delete-limit",
@@ -276,6 +278,12 @@ def repair(
     show_default=True,
     help="Kubernetes platform. Selects the CNI directories on the nodes. openshift installs through Multus.",
 )
+@click.option(
+    "--binaries", metavar="DIR", help="Directory of CNI plugin binaries on the nodes. Default: the profile's."
+)
+@click.option(
+    "--networks", metavar="DIR", help="Directory of CNI network configurations on the nodes. Default: the profile's."
+)
 @click.option("--interception", metavar="FILE", help="A spec, or some of its fields, as the defaults for Istio's pods.")
 @click.option(
     "--exclude-namespace",
@@ -293,7 +301,13 @@ def repair(
 @click.option(
     "--taint", metavar="KEY", default="", help="Remove this taint from each node once the plugin is ready there."
 )
-@click.option("--repair", type=click.Choice(POLICIES), help="Run `meshnet cni repair` with this policy.")
+@click.option(
+    "--repair",
+    type=click.Choice((*ALL_POLICIES, builder.NO_REPAIR)),
+    default=builder.DEFAULT_REPAIR,
+    show_default=True,
+    help="Run `meshnet cni repair` with this policy. waiting changes only the pods that can't start without rules.",
+)
 @click.option(
     "--no-surge",
     is_flag=True,
@@ -329,6 +343,8 @@ def manifests(
     values: str | None,
     for_uninstall: bool,
     output_format: str,
+    binaries: str | None = None,
+    networks: str | None = None,
 ) -> int:
     """Print the Kubernetes manifests that install the plugin on every node.
 
@@ -346,7 +362,7 @@ def manifests(
     cluster = builder.ClusterOptions(
         image,
         namespace,
-        PROFILES[profile],
+        resolve_paths(profile, binaries, networks),
         parse_spec_fields(*read_text(interception, "spec")) if interception else None,
         exclude_namespace,
         log_level,

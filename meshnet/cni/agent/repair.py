@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Literal
 
 from meshnet.cni.agent.evictions import Evictor
+from meshnet.cni.agent.waiting import find_closed_gate, has_started
 from meshnet.cni.install.node import credentials_path, installed_config
 from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.kubernetes import Api
@@ -27,7 +28,7 @@ from meshnet.core.model.errors import CniError, MeshnetError
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption, Session
 
-Policy = Literal["report", "apply", "label", "delete"]
+Policy = Literal["waiting", "report", "apply", "label", "delete"]
 State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
 
 API_TIMEOUT_SECONDS = 15.0
@@ -41,6 +42,10 @@ MAX_DIFFERENCES = 100
 """Per pod. A hostile pod can create any number of differences."""
 
 POLICIES: tuple[Policy, ...] = ("report", "apply", "label", "delete")
+ALL_POLICIES: tuple[Policy, ...] = (*POLICIES, "waiting")
+"""The last is like "apply", but looks only at the pods that can't start without their rules."""
+
+APPLYING_POLICIES = ("apply", "waiting")
 VALIDATION_CONTAINER = "istio-validation"
 UNCAPTURED_LABEL = "cni.meshnet/uncaptured"
 STATES_WITH_CORRECT_RULES = ("captured", "repaired")
@@ -88,8 +93,8 @@ def repair(
     sandbox_index = SandboxIndex(root, config.state_dir)
     reports = []
     for pod in pods:
-        if _has_network(pod):
-            report = _check_pod(config, pod, sandbox_index, apply=policy == "apply")
+        if _should_check(pod, policy, sandbox_index):
+            report = _check_pod(config, pod, sandbox_index, apply=policy in APPLYING_POLICIES)
             reports.append(_enforce_policy(api, pod, report, policy, evictor))
     return [report for report in reports if report is not None]
 
@@ -216,6 +221,13 @@ def _pod_identity(pod: dict[str, Any]) -> tuple[str, str, str]:
     return (str(metadata.get("namespace", "")), str(metadata.get("name", "")), str(metadata.get("uid", "")))
 
 
+def _should_check(pod: dict[str, Any], policy: Policy, sandbox_index: SandboxIndex) -> bool:
+    if policy not in APPLYING_POLICIES or find_closed_gate(pod) is None:
+        return policy != "waiting" and _has_network(pod)
+    namespace, name, uid = _pod_identity(pod)
+    return _has_network(pod) or bool(sandbox_index.find(f"{namespace}/{name}", uid))
+
+
 def _has_network(pod: dict[str, Any]) -> bool:
     """Return whether the runtime has finished setting up the pod's network, and the pod still needs it."""
     status = pod.get("status") or {}
@@ -223,12 +235,7 @@ def _has_network(pod: dict[str, Any]) -> bool:
         return False
     # A Pending pod may be in the middle of ADD. No container starts before that has finished.
     containers = (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ()))
-    return status["phase"] == "Running" or any(map(_has_started, containers))
-
-
-def _has_started(container: dict[str, Any]) -> bool:
-    states = {*(container.get("state") or ()), *(container.get("lastState") or ())}
-    return bool(states & {"running", "terminated"})
+    return status["phase"] == "Running" or any(map(has_started, containers))
 
 
 def _is_validating(pod: dict[str, Any]) -> bool:

@@ -29,6 +29,7 @@ from typing import Any
 
 from meshnet.cni.install import multus
 from meshnet.cni.install.paths import PROFILES, NodePaths
+from meshnet.cni.install.runtimes import BUNDLED_CONTAINERD_CONFIGS
 from meshnet.cni.plugin.config import STATE_DIR
 from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.core.kernel.netns import NETNS_DIRECTORIES
@@ -61,6 +62,12 @@ REPAIR_LIVENESS_CHECK = f"import os, sys, time; sys.exit(time.time() - os.path.g
 REPAIR_MEMORY_LIMIT = "1Gi"
 """Only reached while checking a pod with a very large rule set."""
 
+DEFAULT_REPAIR = "waiting"
+NO_REPAIR = "none"
+REPAIR_POLICY_VARIABLE = "MESHNET_REPAIR_POLICY"
+WAITING_INTERVAL_SECONDS = 20
+"""A round without a waiting pod costs one request to the API server's cache."""
+
 LOCK_DIR = LOCK_DIRECTORIES[0]
 
 SETTINGS_ANNOTATION = "cni.meshnet/settings"
@@ -80,8 +87,8 @@ class ClusterOptions:
     """The cluster-specific options for the manifests.
 
     ``interception`` holds the default spec fields for all pods. ``taint`` is the key of a taint to remove once a node
-    is ready. ``repair`` is a ``meshnet cni repair`` policy, or "" to disable repair. ``surge`` starts a node's new
-    agent before the old one stops, which needs Kubernetes 1.22. The fields after it are the chart's values for the
+    is ready. ``repair`` is a ``meshnet cni repair`` policy, "none", or "" for the default. ``surge`` starts a node's
+    new agent before the old one stops, which needs Kubernetes 1.22. The fields after it are the chart's values for the
     agent's pods, which ``scripts/chart/values.yaml`` describes.
     """
 
@@ -105,6 +112,11 @@ class ClusterOptions:
     pod_labels: dict[str, str] | None = None
     pod_annotations: dict[str, str] | None = None
     priority_class_name: str = ""
+
+    @property
+    def repair_policy(self) -> str:
+        """The policy of the repair container, or "" if there is none."""
+        return "" if self.repair == NO_REPAIR else self.repair or DEFAULT_REPAIR
 
 
 def install_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
@@ -238,7 +250,8 @@ def _service_account_objects(
 
 def _quota_objects(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return the ResourceQuota without which GKE admits critical pods only in kube-system."""
-    if cluster.paths != PROFILES["gke"] or cluster.namespace == "kube-system" or cluster.priority_class_name:
+    is_gke = cluster.paths == PROFILES["gke"] or cluster.paths.profile == "gke"
+    if not is_gke or cluster.namespace == "kube-system" or cluster.priority_class_name:
         return []
     scope = {"scopeName": "PriorityClass", "operator": "In", "values": [CRITICAL_PRIORITY]}
     spec = {"hard": {"pods": "100k"}, "scopeSelector": {"matchExpressions": [scope]}}
@@ -255,14 +268,15 @@ def _agent_namespace_rules() -> list[dict[str, Any]]:
 
 def _openshift_rules(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return the RBAC rule without which OpenShift doesn't admit a privileged pod."""
+    is_openshift = cluster.paths.multus or cluster.paths.profile == "openshift"
     rule = _rbac_rule("securitycontextconstraints", "use", group="security.openshift.io")
-    return [{**rule, "resourceNames": ["privileged"]}] if cluster.paths.multus else []
+    return [{**rule, "resourceNames": ["privileged"]}] if is_openshift else []
 
 
 def _agent_cluster_rules(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return the cluster-wide RBAC rules that the agent needs for --repair and --taint."""
     rules = []
-    if cluster.repair:
+    if cluster.repair_policy:
         rules.append(_rbac_rule("pods", "list", *(["patch"] if cluster.repair == "label" else [])))
     if cluster.repair == "delete":
         rules.append(_rbac_rule("pods/eviction", "create"))
@@ -296,7 +310,7 @@ def _pod_metadata(cluster: ClusterOptions, labels: dict[str, str], annotations: 
 def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
     extra_host_paths = {}
     containers = [_installer_container(cluster)]
-    if cluster.repair:
+    if cluster.repair_policy:
         extra_host_paths = {
             "results": RESULT_CACHE_DIR,
             "attachments": STATE_DIR,
@@ -347,7 +361,12 @@ def _path_arguments(cluster: ClusterOptions) -> list[str]:
 
 
 def _profile_arguments(cluster: ClusterOptions) -> list[str]:
-    return ["--profile", "openshift"] if cluster.paths.multus else []
+    """Return --profile, unless the directories tell the platform. It decides which runtime's settings are read."""
+    if cluster.paths.multus:
+        return ["--profile", "openshift"]
+    profile = cluster.paths.profile
+    is_needed = profile in BUNDLED_CONTAINERD_CONFIGS and cluster.paths.conf_dir != PROFILES[profile].conf_dir
+    return ["--profile", profile] if is_needed else []
 
 
 def _node_mounts(cluster: ClusterOptions) -> list[dict[str, Any]]:
@@ -398,15 +417,18 @@ def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
 
 
 def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
-    arguments = ["--root", HOST_ROOT, "--networks", cluster.paths.conf_dir, "--policy", cluster.repair]
+    arguments = ["--root", HOST_ROOT, "--networks", cluster.paths.conf_dir]
+    if cluster.repair_policy != DEFAULT_REPAIR:  # an older image would reject that one. It ignores the variable
+        arguments += ["--policy", cluster.repair_policy]
     arguments += _profile_arguments(cluster)
-    arguments += ["--node", "$(NODE_NAME)", "--every", "60", "--metrics-file", REPAIR_METRICS_FILE]
+    interval = WAITING_INTERVAL_SECONDS if cluster.repair_policy == DEFAULT_REPAIR else 60
+    arguments += ["--node", "$(NODE_NAME)", "--every", str(interval), "--metrics-file", REPAIR_METRICS_FILE]
     return {
         "name": "repair",
         "image": cluster.image,
         "imagePullPolicy": cluster.image_pull_policy,
         "command": ["meshnet", "cni", "repair", *arguments],
-        "env": [_node_name_env()],
+        "env": [_node_name_env(), {"name": REPAIR_POLICY_VARIABLE, "value": cluster.repair_policy}],
         "securityContext": {"privileged": True, "runAsUser": 0},  # it enters every pod's namespace
         "livenessProbe": {
             "exec": {"command": ["python3", "-ISc", REPAIR_LIVENESS_CHECK]},

@@ -178,11 +178,10 @@ class NetworkFiles:
         self.restore_renamed_files()
         problem = None
         for file in (*self._edits, *list_directory(self._directory)):
+            is_renamed_copy = f"{COPY_SUFFIX}." in file  # Cilium does that to other programs' networks
             if file.endswith(COPY_SUFFIX):
                 self._remove_copy(file)
-            elif COPY_SUFFIX in file:  # another program, such as Cilium, has renamed the copy
-                self._remove(file)
-            elif file.endswith(BACKUP_SUFFIX) and self._is_superseded(file):
+            elif is_renamed_copy or (file.endswith(BACKUP_SUFFIX) and self._is_superseded(file)):
                 self._remove(file)
         for file in dict.fromkeys((*self._edits, *files_naming_plugin(self._directory))):
             try:

@@ -91,9 +91,14 @@ def read_input() -> bytes:
 
 def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
     """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
+    config = parse_config(request.verb, raw_config)
+    if request.verb == "STATUS":
+        from meshnet.cni.plugin.recent_status import RecentStatus
+
+        if RecentStatus(config).has_succeeded():
+            return ""
     from meshnet.cni.plugin.verbs import HANDLERS
 
-    config = parse_config(request.verb, raw_config)
     logger = Logger(f"{request.verb} {config.network}", config.log_level, config.log_file)
     try:
         return HANDLERS[request.verb](request, config, logger)

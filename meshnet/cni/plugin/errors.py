@@ -6,6 +6,7 @@ import os
 
 from meshnet.cni.plugin.limits import timeout_error
 from meshnet.cni.protocol import BAD_NAMESPACE, INTERNAL, OPERATION_FAILED, TRY_LATER
+from meshnet.core.model.backend_advice import PLUGIN_SETTINGS, reworded
 from meshnet.core.model.errors import BusyError, CniError, DeadlineExceeded, MeshnetError, NamespaceError
 
 
@@ -23,7 +24,8 @@ def to_cni_error(error: BaseException) -> CniError:
             code = TRY_LATER
         else:
             code = OPERATION_FAILED
-        return CniError(code, error.message, "\n".join(error.lines(with_detail=False)), log=error.detail)
+        details = reworded("\n".join(error.lines(with_detail=False)), PLUGIN_SETTINGS)
+        return CniError(code, error.message, details, log=error.detail)
     if isinstance(error, DeadlineExceeded):
         return timeout_error(error)
     if isinstance(error, KeyboardInterrupt):

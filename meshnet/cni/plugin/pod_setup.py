@@ -50,6 +50,7 @@ def apply_decision(request: Request, config: Config, logger: Logger, candidate: 
         def apply(session: Session) -> list[str]:
             require_mapped_uids_and_gids(spec)
             session.on_reusable_plan = partial(save_plan, session)
+            session.pending_sysctls = candidate.mark_sysctls
             session.warn_about_sysctls(spec)
             receipt = session.apply(spec)
             return _log_lines(session, receipt)
@@ -65,6 +66,7 @@ def repeat_earlier_setup(request: Request, config: Config, logger: Logger, candi
         return False
 
     def repeat(session: Session) -> list[str]:
+        session.pending_sysctls = candidate.mark_sysctls
         receipt = session.repeat(setup.reusable)
         return _log_lines(session, receipt) if receipt else []
 
@@ -107,7 +109,7 @@ def find_drift(request: Request, config: Config, decision: Decision, record: Att
 
 def _settings(config: Config, candidate: Candidate) -> object:
     """Return everything that ``Candidate.decide`` reads, except the pod's name."""
-    return config.interception, candidate.manifest, candidate.source, bool(candidate.name)
+    return config.interception, candidate.manifest, candidate.source, bool(candidate.name), candidate.mark_sysctls
 
 
 def _record(request: Request, config: Config, namespace: Namespace, pod: str, document: dict[str, Any]) -> None:

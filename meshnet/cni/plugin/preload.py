@@ -30,6 +30,7 @@ import meshnet.core.kernel.netlink.address_conflicts
 import meshnet.core.kernel.netlink.conntrack
 import meshnet.core.kernel.netlink.routes
 import meshnet.core.kernel.node
+import meshnet.core.kernel.node_probe
 import meshnet.core.kernel.process.fork
 import meshnet.core.model.spec
 import meshnet.core.reconciler.conntrack.affected

@@ -14,6 +14,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from meshnet.cni.plugin import pod_sysctls
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.essentials import essentials
 from meshnet.cni.plugin.limits import Deadline, is_queued
@@ -21,7 +22,7 @@ from meshnet.cni.plugin.podinfo import SPEC_ANNOTATION, PodIdentity, manifest_fr
 from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
 from meshnet.core.model.errors import CniError, SpecError
 from meshnet.core.model.names import is_spec_name
-from meshnet.core.model.value import rare_value
+from meshnet.core.model.value import rare_value, replace
 from meshnet.core.spec.dialects.istio_names import ISTIO_VARIABLES, STATUS_ANNOTATION
 
 if TYPE_CHECKING:
@@ -68,12 +69,14 @@ class Candidate:
     """A pod that may need rules. ``manifest`` has only the essentials, and is None if every pod gets the same spec.
 
     ``name`` becomes the name of a spec from Istio's annotations. ``source`` says where the manifest came from.
+    ``mark_sysctls`` are those that the runtime will enable after ADD.
     """
 
     pod: str
     manifest: dict[str, Any] | None = None
     name: str = ""
     source: str = ""
+    mark_sysctls: tuple[str, ...] = ()
 
     def decide(self, config: Config) -> Decision:
         """Return the decision for this pod. Raises CniError if its settings or the plugin's are invalid."""
@@ -123,10 +126,28 @@ def _candidate(pod: str, manifest: dict[str, Any], source: str) -> Candidate | D
     """Return the essentials of a pod's manifest, or the decision to skip a pod that is in no mesh."""
     if _is_outside_the_mesh(manifest):
         return Decision.skip(NOT_INJECTED, pod)
+    sysctls = pod_sysctls.mark_sysctls(manifest) or pod_sysctls.recorded_mark_sysctls(manifest)
     match manifest:
         case {"metadata": {"name": str(name)}} if is_spec_name(name) and SPEC_ANNOTATION not in _annotations(manifest):
-            return Candidate(pod, essentials(manifest), name, source)
-    return Candidate(pod, essentials(manifest), source=source)
+            return Candidate(pod, essentials(manifest), name, source, sysctls)
+    return Candidate(pod, essentials(manifest), source=source, mark_sysctls=sysctls)
+
+
+def with_sysctls_from_api(config: Config, request: Request, candidate: Candidate) -> Candidate:
+    """Add the sysctls of a pod whose manifest ``read_pod`` didn't fetch, if they matter and the API answers."""
+    annotations = config.annotations or {}
+    identity = parse_pod_identity(request)
+    is_hand_written = SPEC_ANNOTATION in annotations and pod_sysctls.INJECTED_ANNOTATION not in annotations
+    if not (config.kubeconfig and identity and is_hand_written):
+        return candidate
+    if not pod_sysctls.may_mark_arrivals(annotations[SPEC_ANNOTATION]):
+        return candidate
+    from meshnet.cni.kubernetes import Api
+
+    with suppress(CniError), Deadline("fetching the pod's sysctls", API_TIMEOUT_SECONDS):
+        manifest = Api(config.kubeconfig, retries=False).pod(identity.namespace, identity.name, identity.uid)
+        return replace(candidate, mark_sysctls=pod_sysctls.mark_sysctls(manifest))
+    return candidate
 
 
 def _is_outside_the_mesh(manifest: dict[str, Any]) -> bool:

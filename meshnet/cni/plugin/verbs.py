@@ -13,7 +13,7 @@ from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.podinfo import parse_pod_identity
-from meshnet.cni.plugin.selection import Decision, decide, read_pod
+from meshnet.cni.plugin.selection import Decision, decide, read_pod, with_sysctls_from_api
 from meshnet.cni.protocol import DRIFTED, NOT_AVAILABLE, Request
 from meshnet.core.model.errors import CniError
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
@@ -38,6 +38,7 @@ def add(request: Request, config: Config, logger: Logger) -> str:
         return reply
     from meshnet.cni.plugin import pod_setup
 
+    candidate = with_sysctls_from_api(config, request, candidate)
     if pod_setup.repeat_earlier_setup(request, config, logger, candidate):
         return reply
     decision = candidate.decide(config)
@@ -76,9 +77,12 @@ def status(request: Request, config: Config, logger: Logger) -> str:
     """Handle STATUS: apply rules in a temporary namespace, and raise CniError (NOT_AVAILABLE) if that fails."""
     del request
     from meshnet.cni.plugin.readiness import find_readiness_problems
+    from meshnet.cni.plugin.recent_status import RecentStatus
 
+    recent_status = RecentStatus(config)  # before the trial, so that a change during it is noticed
     if problems := find_readiness_problems(config, logger):
         raise CniError(NOT_AVAILABLE, f"cannot apply rules on this node: {problems[0]}", "\n".join(problems))
+    recent_status.record_success()
     return ""
 
 

@@ -22,14 +22,14 @@ from meshnet.core.kernel.netlink.client import (
     nfgenmsg,
     parse_attributes,
 )
+from meshnet.core.model.names import CLOSE_WAIT_SECONDS
 
 NAME = "net.netfilter.nf_conntrack_tcp_timeout_close_wait"
 PATH = f"/proc/sys/{NAME.replace('.', '/')}"
 
 KERNEL_SECONDS = 60
 ENOUGH_SECONDS = 3600
-RAISED_SECONDS = 3709
-"""An hour and 109 seconds. The odd value shows that meshnet set it, as protocol 109 does for a route."""
+RAISED_SECONDS = CLOSE_WAIT_SECONDS
 
 # Message and attribute types from linux/netfilter/nfnetlink_cttimeout.h.
 NEW, GET, DELETE, SET_DEFAULT, GET_DEFAULT = range(0x800, 0x805)

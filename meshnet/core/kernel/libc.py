@@ -15,6 +15,7 @@ MFD_CLOEXEC = 1
 # The same on every architecture except Alpha and MIPS.
 SYS_PIDFD_SEND_SIGNAL = 424
 SYS_PIDFD_OPEN = 434
+SYS_PIDFD_GETFD = 438
 
 
 def call(name: str, *arguments: object) -> int:
@@ -47,6 +48,20 @@ def pidfd_open(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return call("syscall", SYS_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Return a duplicate of another process's descriptor. That needs Linux 5.6, and the right to trace the process."""
+    return call("syscall", SYS_PIDFD_GETFD, pidfd, fd, 0)
+
+
+def socket_option(fd: int, level: int, name: int) -> int:
+    """Return a socket's numeric option."""
+    ctypes, _ = _load()
+    number = ctypes.c_uint()
+    size = ctypes.c_uint(ctypes.sizeof(number))
+    call("getsockopt", fd, level, name, ctypes.byref(number), ctypes.byref(size))
+    return int(number.value)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:

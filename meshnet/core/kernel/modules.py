@@ -26,6 +26,11 @@ def unloaded(names: Iterable[str]) -> list[str]:
     return [name for name in names if name not in built_in | loaded and not os.path.isdir(f"{LOADED_DIRECTORY}/{name}")]
 
 
+def are_listed() -> bool:
+    """Return whether anything tells which modules the kernel has. A kernel without loadable modules lists none."""
+    return bool(_read(LOADED_LIST) or _read(f"{_directory()}/modules.builtin"))
+
+
 def culprits(names: Iterable[str]) -> list[str]:
     """Return the modules to blame after the kernel has failed to load one of these.
 
@@ -50,6 +55,8 @@ def describe(names: Sequence[str]) -> str:
 
 def remedy(names: Sequence[str]) -> str:
     """Return the steps that provide the modules, one on each line."""
+    if not are_listed():
+        return f"this kernel has no loadable modules, so use one that is built with {' and '.join(names)}"
     release = os.uname().release
     steps = [
         f"as root on the host, run: modprobe -a {' '.join(names)}",

@@ -1,19 +1,20 @@
 """Find the source addresses that a node uses to connect to a pod, for example for kubelet probes.
 
 They are looked up in the node's routing table. Simply taking all of the node's addresses would not work, because
-kube-proxy may assign every service IP to the node.
+kube-proxy may assign every service IP to the node. A process inside the pod can't see that table, so it asks the node.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
-from meshnet.core.kernel.netlink.rtnetlink import MAIN, addresses, read_routing, source_address_for
+from meshnet.core.kernel.netlink.rtnetlink import MAIN, addresses, future_source_for, read_routing, source_address_for
 from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
 from meshnet.core.model.errors import InvalidValue, SpecError
 from meshnet.core.model.facts import NODE_VARIABLE, Facts
+from meshnet.core.model.routing import Route
 from meshnet.core.model.value import replace
 
 FAMILIES: tuple[Family, ...] = (4, 6)
@@ -37,9 +38,14 @@ def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
     if configured := _addresses_from_environment():
         # On a bridged network, the node connects from the bridge's address, which is the pod's default gateway.
         # Kubernetes does not list that address as a node address, so add it.
-        gateways = tuple(_default_gateways())
+        default_routes = tuple(_default_routes())
+        gateways = tuple(_usable_gateways(default_routes))
         origin = f"{NODE_VARIABLE} and the default gateway" if gateways else NODE_VARIABLE
-        return _set_node_addresses(facts, (*configured, *gateways), origin)
+        # On a routed network, it may connect from any of its interfaces, such as a tunnel.
+        answers = [cidr for cidr in _ask_routed_node(default_routes) if cidr not in (*configured, *gateways)]
+        if answers:
+            origin += " and the node's answer to a probe"
+        return _set_node_addresses(facts, (*configured, *gateways, *answers), origin)
     if node_netlink is None:
         return facts
     pod_addresses = [
@@ -70,9 +76,15 @@ def _set_node_addresses(facts: Facts, cidrs: Iterable[Cidr], origin: str) -> Fac
 
 def _source_addresses(node_netlink: Netlink, destinations: Iterable[tuple[Family, int]]) -> list[Cidr]:
     """Return the non-loopback source addresses that the node would use to reach the destinations."""
-    sources = [(family, source_address_for(node_netlink, family, address)) for family, address in destinations]
+    sources = [(family, _source_address(node_netlink, family, address)) for family, address in destinations]
     cidrs = [Cidr(family, source, ADDRESS_BITS[family]) for family, source in sources if source is not None]
     return [cidr for cidr in cidrs if not LOOPBACK[cidr.family].covers(cidr)]
+
+
+def _source_address(node_netlink: Netlink, family: Family, destination: int) -> int | None:
+    # A node's first pod gives the bridge its IPv6 address, which the kernel can't use for the next second or two.
+    future_source = future_source_for(node_netlink, destination) if family == 6 else None
+    return future_source or source_address_for(node_netlink, family, destination)
 
 
 def _addresses_from_environment() -> list[Cidr]:
@@ -90,11 +102,40 @@ def _addresses_from_environment() -> list[Cidr]:
     return cidrs
 
 
-def _default_gateways() -> Iterable[Cidr]:
-    """Yield the current namespace's default gateways. Skip link-local ones, because nodes never connect from those."""
+def _default_routes() -> Iterable[Route]:
     for family in FAMILIES:
         for route in read_routing(family).routes:
-            if route.gateway and route.destination.covers_all and (route.kind, route.table) == ("unicast", MAIN):
-                gateway = parse_cidr(route.gateway)
-                if not any(cidr.covers(gateway) for cidr in LINK_LOCAL):
-                    yield gateway
+            if route.destination.covers_all and (route.kind, route.table) == ("unicast", MAIN):
+                yield route
+
+
+def _usable_gateways(routes: Iterable[Route]) -> list[Cidr]:
+    """Return the routes' gateways. Skip link-local ones, because nodes never connect from those."""
+    gateways = (parse_cidr(route.gateway) for route in routes if route.gateway)
+    return [gateway for gateway in gateways if not _is_link_local(gateway)]
+
+
+def _ask_routed_node(default_routes: Sequence[Route]) -> list[Cidr]:
+    """Return the node's addresses towards those of the pod's addresses that share no subnet with their gateway."""
+    own_addresses = []
+    routed_addresses = []
+    for family in FAMILIES:
+        routes = [route for route in default_routes if route.destination.family == family]
+        gateways = _usable_gateways(routes)
+        for address in addresses(family):
+            cidr = Cidr(family, address.number, ADDRESS_BITS[family])
+            own_addresses.append(cidr)
+            has_default_route = any(route.device == address.link for route in routes)
+            if address.is_reachable and has_default_route and not any(map(address.subnet.covers, gateways)):
+                routed_addresses.append(cidr)
+    if not routed_addresses:
+        return []
+    from meshnet.core.kernel.node_probe import ask_node
+
+    # The pod itself reports a gateway that doesn't answer.
+    answers = ask_node(routed_addresses[:MAX_ADDRESSES])
+    return [cidr for cidr in answers if cidr not in own_addresses and not _is_link_local(cidr)]
+
+
+def _is_link_local(address: Cidr) -> bool:
+    return any(cidr.covers(address) for cidr in LINK_LOCAL)

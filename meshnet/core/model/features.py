@@ -107,7 +107,7 @@ RULE_FEATURES = (
 )
 
 SOCKET_LISTS = CommandFeature(
-    "listing sockets", "inet_diag tcp_diag udp_diag", "`status`, `doctor`, `verify`, and `apply` beside open sockets"
+    "listing sockets", "inet_diag tcp_diag udp_diag", "`run`. Other commands read `/proc/net` instead"
 )
 CONNECTION_LISTS = CommandFeature(
     "listing connections", "nf_conntrack_netlink", "`doctor`, `remove --drain`, and changes that affect open flows"

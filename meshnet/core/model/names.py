@@ -111,6 +111,9 @@ PORT_MARK_COUNT = 64
 SPEC_VARIABLE = "MESHNET_SPEC"
 """Holds a spec's text, for a container that has no file."""
 
+CLOSE_WAIT_SECONDS = 3709
+"""How long conntrack remembers a pod's half-closed connections. The odd value shows that meshnet set it."""
+
 SIDECAR_ID = 1337
 
 # Source addresses that the sidecar binds to forward an inbound connection. They identify it as already proxied.

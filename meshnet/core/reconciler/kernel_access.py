@@ -163,7 +163,9 @@ class KernelAccess:
             if on:
                 problem += (
                     ", so a half-closed connection that pauses for longer loses its last data; "
-                    f"load the module nfnetlink_cttimeout, or set that sysctl to {close_wait.ENOUGH_SECONDS}"
+                    f"load the module nfnetlink_cttimeout, or set that sysctl to {close_wait.ENOUGH_SECONDS}. "
+                    "In Kubernetes, the CNI plugin can set it. A pod that sets it in its securityContext is refused, "
+                    "unless the kubelet lists it in allowedUnsafeSysctls (allowed-unsafe-sysctls)"
                 )
             self.notices.append(Notice(problem, is_warning=True))
 

@@ -68,6 +68,7 @@ class Session:
     ``remembered`` holds what names stood for when other specs were applied, and overrules new lookups.
     ``recorded`` holds the facts in a pod's record, once a reader has called ``use_record``. They overrule ``facts``.
     ``on_reusable_plan``, if set, learns of each ``apply`` that another pod with the same spec can ``repeat``.
+    ``pending_sysctls`` are mark sysctls that count as enabled, because the runtime is about to enable them.
 
     The methods take one spec, or all specs of the namespace: they replace every rule of meshnet, and store nothing.
     ``host/applied_specs.py`` changes one spec beside the others.
@@ -108,6 +109,7 @@ class Session:
         self.remembered = Facts()
         self.recorded: Facts | None = None
         self.on_reusable_plan: Callable[[ReusablePlan], None] | None = None
+        self.pending_sysctls: tuple[str, ...] = ()
         self._last_plan: tuple[object, Plan] | None = None
         self._requested_backend: BackendOption = backend
         self._adopting = adopting
@@ -154,7 +156,7 @@ class Session:
         if self.facts.avoids_marks:
             from meshnet.core.spec.warnings import mark_sysctl_warnings
 
-            self.warn(*mark_sysctl_warnings(spec, read_mark_sysctls()))
+            self.warn(*mark_sysctl_warnings(spec, dict.fromkeys((*read_mark_sysctls(), *self.pending_sysctls))))
 
     def changes(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return how the namespace differs from the specs. Raises UnknownStateError if its rules can't be read."""
@@ -329,7 +331,7 @@ class Session:
 
     def _add_mark_sysctls(self) -> None:
         if self.facts.avoids_marks is None:
-            self.facts = replace(self.facts, avoids_marks=bool(read_mark_sysctls()))
+            self.facts = replace(self.facts, avoids_marks=bool(self.pending_sysctls or read_mark_sysctls()))
 
     def _add_node_addresses(self) -> None:
         from meshnet.core.kernel.node import with_node_addresses

@@ -52,6 +52,13 @@ def read_programs(namespace: Namespace) -> Programs:
         remedy = "; ".join(hint.splitlines()) or "on the node, run: modprobe -a tcp_diag udp_diag"
         gap = Unseen("sockets", f"cannot list the sockets: {describe_error(error)}", remedy)
         return Programs((), (), (), (gap,))
+    if unread := {sock.transport for sock in listeners.values() if not sock.has_known_options}:
+        modules = " ".join(f"{transport}_diag" for transport in sorted(unread))
+        remedy = f"run doctor as root on the node, or load the kernel's {modules}"
+        gap = Unseen("sockets", "cannot read whether the listeners are transparent or marked", remedy)
+        if "tcp" in unread:
+            return Programs((), (), (), (gap,))
+        unseen.append(replace(gap, kind="processes", summary="cannot read the options of some UDP sockets"))
     try:
         connections = read_connections(namespace, listeners.values())
     except (OSError, ToolError) as error:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from meshnet.cni.plugin import pod_sysctls
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.spec import Spec
 from meshnet.kube.inject.containers import READY_PORT, Additions, build_additions
@@ -50,7 +51,10 @@ class Planner:
         additions, replaced = self._built[key]
         resources = choose_resources(bare_pod, dict(options.tunables))
         containers = [container | ({"resources": resources} if resources else {}) for container in additions.containers]
-        return replace(additions, containers=containers, record=option_entries(kept, replaced))
+        record = option_entries(kept, replaced)
+        if options.cni:
+            record[pod_sysctls.RECORD_KEY] = list(pod_sysctls.mark_sysctls(bare_pod))
+        return replace(additions, containers=containers, record=record)
 
 
 def _build(options: Options, ports: frozenset[int]) -> tuple[Additions, Edits]:

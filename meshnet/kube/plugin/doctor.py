@@ -19,6 +19,7 @@ from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.nodes import NodeResult, read_nodes
 from meshnet.kube.plugin.pods import Pod, select_pods, to_pod
 from meshnet.kube.plugin.service_ports import ServicePorts
+from meshnet.kube.plugin.waiting import explain_wait
 from meshnet.kube.report import Report
 
 NOT_CHECKED = "its node was not checked"
@@ -78,7 +79,7 @@ class Survey:
             self._add_pod(pod, Checkup(failure=pod.idle))
         elif pod.idle or (pod.is_host_network and not is_named):
             self.report.skip(pod.name, pod.idle or "uses the node's network", node=pod.node)
-        elif pod.obstacle:
+        elif pod.obstacle and not pod.gate:
             self._add_pod(pod, Checkup(failure=pod.obstacle))
         else:
             self._pods.setdefault(pod.node, []).append(pod)
@@ -90,6 +91,9 @@ class Survey:
     def add(self, result: NodeResult) -> None:
         for pod in self._pods.pop(result.node):
             entry = result.entries.get(_subject(pod))
+            if pod.gate:
+                self._add_pod(pod, explain_wait(pod.gate, entry.checkup if entry else Checkup(failure=NOT_CHECKED)))
+                continue
             checkup = _with_manifest(pod, entry.checkup) if entry else Checkup(failure=NOT_CHECKED)
             checkup = replace(checkup, problems=(*self._services.problems(pod, checkup), *checkup.problems))
             self._add_pod(pod, _with_troubles(pod, checkup))

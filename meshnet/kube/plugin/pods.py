@@ -15,6 +15,7 @@ from meshnet.kube.plugin.endpoints import port_key
 from meshnet.kube.plugin.health import Trouble, find_troubles
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.own_spec import spec_text
+from meshnet.kube.plugin.waiting import failing_gate
 
 UID = re.compile(r"[0-9a-f-]{32,36}")
 SANDBOXED_RUNTIME = re.compile("kata|gvisor|runsc")
@@ -30,6 +31,7 @@ class Pod(NamedTuple):
     """What the plugin needs to know about a pod.
 
     ``name`` includes the namespace. ``idle`` says why it needs no check, and ``obstacle`` why it can't get one.
+    ``gate`` is the container in which it waits for its rules, if any.
     """
 
     name: str
@@ -44,6 +46,7 @@ class Pod(NamedTuple):
     spec: str
     labels: Object
     named_ports: tuple[tuple[str, tuple[str, object]], ...]
+    gate: str = ""
 
     @property
     def advertises_mutual_tls(self) -> bool:
@@ -82,6 +85,7 @@ def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
             for port in objects_at(container, "ports")
             if "name" in port
         ),
+        failing_gate(pod) if UID.fullmatch(uid) and not _is_sandboxed(pod) else "",
     )
 
 
@@ -89,8 +93,12 @@ def _is_static(pod: Object) -> bool:
     return any(owner.get("kind") == "Node" for owner in objects_at(pod, "metadata", "ownerReferences"))
 
 
+def _is_sandboxed(pod: Object) -> bool:
+    return SANDBOXED_RUNTIME.search(text_at(pod, "spec", "runtimeClassName")) is not None
+
+
 def _obstacle(pod: Object, phase: str) -> str:
-    if SANDBOXED_RUNTIME.search(text_at(pod, "spec", "runtimeClassName")):
+    if _is_sandboxed(pod):
         return "its runtime has a network stack of its own"
     if phase != "Pending":
         return ""

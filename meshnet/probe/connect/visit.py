@@ -138,7 +138,7 @@ class Visit:
         flow = self._request.flow
         _, sock = self._find_open_socket(flow.family, (flow.destination, flow.port), (flow.source, self._source_port))
         if self._request.is_intercepted:
-            is_direct = sock is not None and not sock.transparent
+            is_direct = sock is not None and not sock.may_be_transparent
         else:
             is_direct = sock is not None or self._evidence.has_answer
         if is_direct:
@@ -187,7 +187,9 @@ class Visit:
     def _find_open_socket(self, family: Family, local: End, peer: End) -> tuple[int, ListeningSocket | None]:
         """Return the inode and the connection with these ends, or (0, None) if no program has it open."""
         with Netlink(SOCK_DIAG, "sockets") as netlink:
-            inode, sock = find_socket(netlink, "tcp", family, _packed(family, local), _packed(family, peer))
+            inode, sock = find_socket(
+                netlink, "tcp", family, _packed(family, local), _packed(family, peer), with_options=True
+            )
         if not inode or inode in self._listener_inodes:  # without a connection, the kernel returns the listener
             return 0, None
         return inode, sock

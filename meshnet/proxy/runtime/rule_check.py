@@ -24,7 +24,7 @@ from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp.connections import reset_on_close
 
 PORT_VARIABLE = "MESHNET_CHECK_PORT"
-ADVICE = "Check that meshnet's CNI plugin is installed on this node, then delete the pod or run `meshnet cni repair`"
+ADVICE = "Check that meshnet's CNI plugin is installed on this node, then wait for its agent or delete the pod"
 ATTEMPTS = 3
 ATTEMPT_SECONDS = 1.0
 RETRY_SECONDS = 0.3

@@ -8,15 +8,31 @@ labels: {app.kubernetes.io/name: meshnet-cni}
   "openshift" "/var/lib/cni/bin"
   "k3s" "/var/lib/rancher/k3s/data/cni"
   "microk8s" "/var/snap/microk8s/current/opt/cni/bin" }}
-{{- get $directories .Values.profile | default "/opt/cni/bin" }}
+{{- .Values.binaries | default (get $directories .Values.profile) | default "/opt/cni/bin" }}
 {{- end }}
 
-{{- define "meshnet.networks" -}}
+{{- define "meshnet.profileNetworks" -}}
 {{- $directories := dict
   "openshift" "/etc/cni/multus/net.d"
   "k3s" "/var/lib/rancher/k3s/agent/etc/cni/net.d"
   "microk8s" "/var/snap/microk8s/current/args/cni-network" }}
 {{- get $directories .Values.profile | default "/etc/cni/net.d" }}
+{{- end }}
+
+{{- define "meshnet.networks" -}}
+{{- .Values.networks | default (include "meshnet.profileNetworks" .) }}
+{{- end }}
+
+{{/* Not empty if the plugin is a network of Multus. In the runtime's own directory, it joins the pods' network. */}}
+{{- define "meshnet.multus" -}}
+{{- $networks := include "meshnet.networks" . | trimAll "/" }}
+{{- if and (eq .Values.profile "openshift") (ne $networks "etc/cni/net.d") }}true{{ end }}
+{{- end }}
+
+{{/* The policy of the repair container, or nothing if there is none. */}}
+{{- define "meshnet.repair" -}}
+{{- $policy := .Values.repair | default "waiting" }}
+{{- if ne $policy "none" }}{{ $policy }}{{ end }}
 {{- end }}
 
 {{/* The plugin's configuration. The agent adds the kubeconfig's path on each node. */}}
@@ -66,9 +82,9 @@ subjects:
 {{- end }}
 
 {{- define "meshnet.agentClusterRules" -}}
-{{- if .Values.repair }}
-- {apiGroups: [""], resources: [pods], verbs: [list{{ if eq .Values.repair "label" }}, patch{{ end }}]}
-{{- if eq .Values.repair "delete" }}
+{{- with include "meshnet.repair" . }}
+- {apiGroups: [""], resources: [pods], verbs: [list{{ if eq . "label" }}, patch{{ end }}]}
+{{- if eq . "delete" }}
 - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
 {{- end }}
 {{- end }}

@@ -8,7 +8,10 @@
   (.Values.podAnnotations | default dict) }}
 {{- $binaries := include "meshnet.binaries" . }}
 {{- $networks := include "meshnet.networks" . }}
-{{- $profile := ternary (list "--profile" "openshift") (list) (eq .Values.profile "openshift") }}
+{{- $repair := include "meshnet.repair" . }}
+{{- /* Otherwise, the directories tell the platform. */}}
+{{- $isMoved := and (has .Values.profile (list "k3s" "microk8s")) (ne $networks (include "meshnet.profileNetworks" .)) }}
+{{- $profile := ternary (list "--profile" .Values.profile) (list) (or $isMoved (ne "" (include "meshnet.multus" .))) }}
 {{- $paths := concat (list "--root" "/host" "--binaries" $binaries "--networks" $networks) $profile }}
 {{- $watch := concat (list "meshnet" "cni" "watch") $paths
   (list "--entry" "/etc/meshnet/entry.json" "--packed" "/opt/meshnet/meshnet-cni")
@@ -50,9 +53,9 @@ spec:
       terminationGracePeriodSeconds: 60
       volumes:
         - {name: host, hostPath: {path: /, type: Directory}}
-        - {name: binaries, hostPath: {path: {{ $binaries }}, type: DirectoryOrCreate}}
-        - {name: networks, hostPath: {path: {{ $networks }}, type: DirectoryOrCreate}}
-        {{- if .Values.repair }}
+        - {name: binaries, hostPath: {path: {{ toJson $binaries }}, type: DirectoryOrCreate}}
+        - {name: networks, hostPath: {path: {{ toJson $networks }}, type: DirectoryOrCreate}}
+        {{- if $repair }}
         - {name: results, hostPath: {path: /var/lib/cni/results, type: DirectoryOrCreate}}
         - {name: attachments, hostPath: {path: /run/meshnet-cni, type: DirectoryOrCreate}}
         - {name: namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
@@ -95,18 +98,21 @@ spec:
           {{- end }}
           volumeMounts:
             - {name: host, mountPath: /host, readOnly: true, mountPropagation: HostToContainer}
-            - {name: binaries, mountPath: /host{{ $binaries }}}
-            - {name: networks, mountPath: /host{{ $networks }}}
+            - {name: binaries, mountPath: {{ print "/host" $binaries | toJson }}}
+            - {name: networks, mountPath: {{ print "/host" $networks | toJson }}}
             - {name: entry, mountPath: /etc/meshnet, readOnly: true}
             - {name: run, mountPath: /run}
-        {{- with .Values.repair }}
+        {{- with $repair }}
         - name: repair
           image: {{ toJson $image }}
           imagePullPolicy: {{ $pullPolicy }}
-          command: {{ concat (list "meshnet" "cni" "repair" "--root" "/host" "--networks" $networks "--policy" .) $profile
-            (list "--node" "$(NODE_NAME)" "--every" "60" "--metrics-file" "/run/meshnet-repair.prom") | toJson }}
+          command: {{ concat (list "meshnet" "cni" "repair" "--root" "/host" "--networks" $networks)
+            (ternary (list) (list "--policy" .) (eq . "waiting")) $profile
+            (list "--node" "$(NODE_NAME)" "--every" (ternary "20" "60" (eq . "waiting")))
+            (list "--metrics-file" "/run/meshnet-repair.prom") | toJson }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: MESHNET_REPAIR_POLICY, value: {{ . }} }
           securityContext: {privileged: true, runAsUser: 0}
           livenessProbe:
             exec:
@@ -126,7 +132,7 @@ spec:
             limits: {memory: 1Gi}
           {{- end }}
           volumeMounts:
-            - {name: networks, mountPath: /host{{ $networks }}, readOnly: true}
+            - {name: networks, mountPath: {{ print "/host" $networks | toJson }}, readOnly: true}
             - {name: results, mountPath: /host/var/lib/cni/results, readOnly: true}
             - {name: attachments, mountPath: /host/run/meshnet-cni, readOnly: true}
             - {name: namespaces, mountPath: /host/run/netns, mountPropagation: HostToContainer}

@@ -32,7 +32,7 @@ metadata:
   {{ include "meshnet.labels" . }}
 data:
   entry.json: {{ include "meshnet.entry" . | toJson }}
-{{- if eq .Values.profile "openshift" }}
+{{- if include "meshnet.multus" . }}
 ---
 # Istio's injector asks Multus for a network with this name.
 apiVersion: k8s.cni.cncf.io/v1

@@ -11,7 +11,7 @@ import yaml
 
 from meshnet import __version__
 from meshnet.cli.commands.cni import IMAGE
-from meshnet.cni.agent.repair import POLICIES
+from meshnet.cni.agent.repair import ALL_POLICIES
 from meshnet.cni.install.manifests import ClusterOptions, install_manifests
 from meshnet.cni.install.paths import PROFILES
 from meshnet.cni.install.pod_values import parse_pod_values
@@ -51,7 +51,7 @@ def test_the_defaults_are_equal():
 
 
 @pytest.mark.needs("helm")
-@pytest.mark.parametrize("repair", ["", *POLICIES])
+@pytest.mark.parametrize("repair", ["", "none", *ALL_POLICIES])
 @pytest.mark.parametrize("taint", ["", "node.example.com/no-mesh"])
 @pytest.mark.parametrize("profile", sorted(PROFILES))
 def test_every_option_has_the_same_effect(profile, taint, repair):
@@ -61,6 +61,18 @@ def test_every_option_has_the_same_effect(profile, taint, repair):
         values["image"], "007", PROFILES[profile], INTERCEPTION, ("a", "1"), "warn", "nftables", taint, repair, False
     )
     assert_equal(values, options)
+
+
+@pytest.mark.needs("helm")
+@pytest.mark.parametrize("networks", ["/srv/net d", "/etc/cni/net.d"])
+@pytest.mark.parametrize("profile", ["standard", "gke", "k3s", "openshift"])
+def test_the_nodes_directories_have_the_same_effect(capsys, profile, networks):
+    flags = ("--namespace=mesh", f"--profile={profile}", "--binaries=/usr/lib/cni", f"--networks={networks}")
+    _, out, _ = make_cli_runner(capsys)("cni", "manifests", *flags)
+    result = render({"profile": profile, "binaries": "/usr/lib/cni", "networks": networks}, "mesh")
+    printed, rendered = (sorted(filter(None, yaml.safe_load_all(text)), key=identity) for text in (out, result.stdout))
+    assert printed == rendered, result.stderr
+    assert "path: /usr/lib/cni" in out and f"path: {networks}" in out and "/opt/cni" not in out
 
 
 POD_VALUES = """\
@@ -112,9 +124,9 @@ def test_the_version_and_the_choices_are_the_package_s():
     assert chart["version"] == chart["appVersion"] == __version__
     properties = json.loads((CHART / "values.schema.json").read_text())["properties"]
     choices = {name: set(rule["enum"]) for name, rule in properties.items() if "enum" in rule}
-    expected = {"profile": PROFILES, "logLevel": LOG_LEVELS, "backend": BACKENDS, "repair": ("", *POLICIES)}
+    expected = {"profile": PROFILES, "logLevel": LOG_LEVELS, "backend": BACKENDS, "repair": ("", "none", *ALL_POLICIES)}
     assert choices == {name: set(values) for name, values in expected.items()}
-    assert len(yaml.safe_load((CHART / "values.yaml").read_text())) == len(ClusterOptions.__match_args__) - 1
+    assert len(yaml.safe_load((CHART / "values.yaml").read_text())) == len(ClusterOptions.__match_args__) + 1
 
 
 def test_the_fixed_parts_of_the_agents_pod_are_equal_even_without_helm():

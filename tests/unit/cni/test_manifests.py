@@ -64,12 +64,13 @@ BASE_PERMISSIONS = {"create serviceaccounts/token", "list daemonsets", "watch da
 @pytest.mark.parametrize(
     ("options", "extra"),
     [
-        ({}, set()),
+        ({}, {"list pods"}),
+        ({"repair": "none"}, set()),
         ({"repair": "report"}, {"list pods"}),
         ({"repair": "apply"}, {"list pods"}),
         ({"repair": "label"}, {"list pods", "patch pods"}),
         ({"repair": "delete"}, {"list pods", "create pods/eviction"}),
-        ({"taint": "a/b"}, {"get nodes", "patch nodes"}),
+        ({"taint": "a/b"}, {"list pods", "get nodes", "patch nodes"}),
     ],
 )
 def test_agent_permissions_follow_its_options(options: dict[str, str], extra: set[str]) -> None:
@@ -169,7 +170,7 @@ def test_commands_print_valid_manifests(tmp_path: Any) -> None:
     assert entry["interception"] == {"profile": "meshnet", "inbound": {"mode": "tproxy"}}
     assert (entry["kubernetes"]["agent"], entry["backend"]) == ("mesh/meshnet-cni", "nftables")
     images = [item["image"] for item in objects[-1]["spec"]["template"]["spec"]["containers"]]
-    assert images == [f"meshnet:{__version__}"]
+    assert images == [f"meshnet:{__version__}"] * 2
     as_json = json.loads(run_cli("cni", "manifests", "-o", "json"))
     assert [item["kind"] for item in as_json["items"]][-1] == "DaemonSet"
     assert yaml.safe_load(run_cli("cni", "manifests", "--uninstall"))["metadata"]["name"] == "meshnet-cni-uninstall"

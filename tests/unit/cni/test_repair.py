@@ -237,3 +237,38 @@ def test_a_pending_pod_is_checked_once_a_container_has_started(node, phase, cont
     node.start_pod("web", status={"phase": phase, "initContainerStatuses": [{"name": "istio-validation", **container}]})
     assert node.repair("delete") == ({"web": "deleted"} if details else {})
     assert [report.details for report in node.reports] == ([f"rules had drifted ({details})"] if details else [])
+
+
+def gated(name: str, gate: dict[str, Any], app: str = "waiting", phase: str = "Pending") -> dict[str, Any]:
+    containers = [{"name": "app", "state": {app: {}}}]
+    return {"phase": phase, "initContainerStatuses": [{"name": name, **gate}], "containerStatuses": containers}
+
+
+CRASHING = {"state": {"waiting": {}}, "lastState": {"terminated": {"exitCode": 126}}}
+
+
+@pytest.mark.parametrize(
+    ("status", "is_repaired"),
+    [
+        (gated("istio-validation", CRASHING), True),
+        (gated("istio-validation", CRASHING, "terminated", "Running"), True),  # after a reboot
+        (gated("istio-validation", {"state": {"waiting": {}}}), True),
+        (gated("istio-validation", CRASHING, "running", "Running"), False),
+        (gated("istio-validation", {"state": {"terminated": {"exitCode": 0}}}), False),
+        (gated("migration", CRASHING), False),
+        (gated("meshnet-proxy", CRASHING), False),  # without meshnet/spec, it writes its own rules
+        ({"phase": "Running"}, False),
+    ],
+)
+def test_the_default_agent_repairs_only_waiting_pods(node: Node, status: dict[str, Any], is_repaired: bool) -> None:
+    pod = node.start_pod("web", status=status)
+    assert node.repair("waiting") == ({"web": "repaired"} if is_repaired else {})
+    assert (bool(pod.rules), node.api_calls) == (is_repaired, [])
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_an_injected_pod_waits_until_its_proxy_has_started(node: Node, has_started: bool) -> None:
+    pod = node.start_pod("web", status=gated("meshnet-proxy", {"state": {"running": {}}, "started": has_started}))
+    node.manifests[0]["metadata"]["annotations"] = {"meshnet/spec": "{}"}
+    node.repair("waiting")
+    assert bool(pod.rules) != has_started

@@ -250,7 +250,7 @@ def run_agent(node, options, wait):
 
 
 def test_the_liveness_probe_fails_only_while_the_loop_is_stalled(node, tmp_path):
-    (container,) = install_manifests(ClusterOptions("a"))[-1]["spec"]["template"]["spec"]["containers"]
+    container, _ = install_manifests(ClusterOptions("a"))[-1]["spec"]["template"]["spec"]["containers"]
     ready_file = str(tmp_path / "ready")
     codes = []
 

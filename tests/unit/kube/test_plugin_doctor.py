@@ -310,3 +310,21 @@ def test_only_verify_lets_a_job_send_probes(plugin, cluster, flags):
     (container,) = job["spec"]["template"]["spec"]["containers"]
     assert container["command"][-1].startswith("--probe-pods=") == bool(flags)
     assert ("SETUID" in container["securityContext"]["capabilities"]["add"]) == bool(flags)
+
+
+@pytest.mark.parametrize(
+    ("checkup", "state", "text"),
+    [
+        (Checkup(), "error", "because it has no interception rules"),
+        (HEALTHY, "unknown", "the pod has rules"),
+        (Checkup(failure="no process"), "unknown", "holds it back"),
+    ],
+)
+def test_a_pod_that_waits_for_its_rules_is_explained(plugin, checkup, state, text):
+    gate = {"name": "istio-validation", "state": {"terminated": {"exitCode": 126, "reason": "Error"}}}
+    cluster = SimulatedCluster([pod(1, status={"phase": "Pending", "initContainerStatuses": [gate]})])
+    cluster.checkups[uid(1)] = checkup
+    _, out, _ = plugin(cluster, "doctor", "-o=json")
+    (finding,) = json.loads(out)["findings"]
+    assert (states(out), finding["kind"]) == ([state], "waits-for-rules")
+    assert text in finding["summary"]

@@ -23,7 +23,14 @@ from collections.abc import Callable, Sequence
 from typing import Literal
 
 from meshnet.core.kernel.netfilter import nft_table
-from meshnet.core.kernel.netfilter.xtables import Variant, Xtables, legacy_module_problem, nft_module_problem, tool_name
+from meshnet.core.kernel.netfilter.xtables import (
+    Variant,
+    Xtables,
+    legacy_module_problem,
+    legacy_needs_root,
+    nft_module_problem,
+    tool_name,
+)
 from meshnet.core.kernel.process.run import find_program, install_hint, run
 from meshnet.core.kernel.process.tasks import Task, try_all
 from meshnet.core.model import names
@@ -61,6 +68,11 @@ class VariantState:
     @property
     def usable(self) -> bool:
         return self.installed and not self.problem
+
+
+HIDDEN_LEGACY_STATE = VariantState(
+    "legacy", installed=False, problem="only root can list its tables", has_unreadable_tables=True
+)
 
 
 @rare_value
@@ -110,9 +122,10 @@ def inspect_iptables(
     that the caller can do other work. Only ``choose_backend`` needs ``find_default``, which may run a program.
     """
     pairs = [(family, variant) for family in families for variant in VARIANTS]
-    installed = [(family, variant) for family, variant in pairs if not _missing_tool(family, variant)]
+    hidden = {(family, "legacy"): HIDDEN_LEGACY_STATE for family in families if legacy_needs_root(family)}
+    installed = [pair for pair in pairs if pair not in hidden and not _missing_tool(*pair)]
     outputs = dict(zip(installed, try_all(_begin_save, installed, while_waiting), strict=True))
-    states = {pair: _variant_state(*pair, outputs.get(pair)) for pair in pairs}
+    states = {pair: hidden.get(pair) or _variant_state(*pair, outputs.get(pair)) for pair in pairs}
     _mark_unsupported_variants(states)
     default_variant, default_program = _default_variant(families if find_default else ())
     return tuple(

@@ -76,6 +76,17 @@ def legacy_tables(family: Family) -> tuple[str, ...]:
         ) from error
 
 
+def legacy_needs_root(family: Family) -> bool:
+    """Return whether the list of legacy tables is closed to this user. CAP_NET_ADMIN doesn't open it."""
+    if os.geteuid() == 0:
+        return False
+    try:
+        os.close(os.open(f"/proc/thread-self/net/{TABLE_LIST_FILES[family]}", os.O_RDONLY))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
 def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:
     """Check that the kernel has the modules that iptables-nft needs. Return an error message, or "" on success.
 

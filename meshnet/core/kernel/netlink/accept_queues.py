@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import struct
 
-from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, Netlink
-from meshnet.core.kernel.netlink.sockets import BY_FAMILY, SOCK_DIAG
-from meshnet.core.kernel.packet_headers import TCP
+from meshnet.core.kernel.netlink.client import Netlink
+from meshnet.core.kernel.netlink.sockets import SOCK_DIAG, dump_transport
 from meshnet.core.model.observed.recording import Backlog
 
 ESTABLISHED = 1
@@ -31,6 +30,5 @@ def read_unaccepted() -> set[tuple[int, int]]:
 
 
 def _dump(states: int) -> list[bytes]:
-    requests = (struct.pack("=BB2xI48x", family, TCP, states) for family in PROTOCOL_FAMILY.values())
     with Netlink(SOCK_DIAG, "sockets") as netlink:
-        return [body for request in requests for body in netlink.dump(BY_FAMILY, request, repeat_until_stable=False)]
+        return [body for _, _, body in dump_transport(netlink, "tcp", states, once=True)]

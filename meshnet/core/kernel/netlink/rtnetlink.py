@@ -54,6 +54,9 @@ RTA_ENCAP = 22
 RTA_NH_ID = 30
 IFA_ADDRESS = 1
 IFA_LOCAL = 2
+IFA_F_UNWANTED = 0x08 | 0x20  # IFA_F_DADFAILED and IFA_F_DEPRECATED
+IFA_F_TENTATIVE = 0x40
+RTM_F_FIB_MATCH = 0x2000
 
 # Header layouts. struct fib_rule_hdr has the same size and flags offset as struct rtmsg.
 RTMSG_SIZE = 12
@@ -234,6 +237,27 @@ def source_address_for(netlink: Netlink, family: Family, address: int) -> int | 
     """Return the source address for reaching ``address``, like ``ip route get``, or None if there is no route."""
     route = _look_up(netlink, family, address)
     return route.source if route else None
+
+
+def future_source_for(netlink: Netlink, address: int) -> int | None:
+    """Return the tentative IPv6 address that will be the source for ``address`` once it is usable, or None.
+
+    The kernel prefers an address of the outgoing interface, unless the route names another (RFC 6724, rule 5).
+    """
+    header = struct.pack("=BB6xI", PROTOCOL_FAMILY[6], ADDRESS_BITS[6], RTM_F_FIB_MATCH)
+    error_number, route = netlink.request(GET_ROUTE, flags=0, body=header + attribute(RTA_DST, address.to_bytes(16)))
+    attrs = {} if error_number else parse_attributes(route, RTMSG_SIZE)
+    if RTA_OIF not in attrs or RTA_PREFSRC in attrs:
+        return None
+    candidates = []
+    for body in _dump_family(netlink, GET_ADDRESS, 6, header=bytes(IFADDRMSG_SIZE)):
+        _, _, flags, scope, index = struct.unpack_from("=4BI", body)
+        if index == _int_attribute(attrs, RTA_OIF) and scope == GLOBAL and not flags & IFA_F_UNWANTED:
+            candidates.append((_parse_address(6, body).number, flags))
+    if not candidates:
+        return None
+    closest, flags = min(candidates, key=lambda candidate: candidate[0] ^ address)  # the longest common prefix
+    return closest if flags & IFA_F_TENTATIVE else None
 
 
 def route_to(family: Family, address: int) -> Route | None:

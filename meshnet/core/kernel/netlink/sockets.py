@@ -1,9 +1,10 @@
-"""List a namespace's sockets via sock_diag, and find the processes that own them."""
+"""List a namespace's sockets via sock_diag or else /proc/net, and find the processes that own them."""
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import os
 import socket
 import struct
@@ -15,7 +16,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from meshnet.core.kernel.modules import feature_error
+from meshnet.core.kernel.netlink import proc_sockets
 from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attributes
+from meshnet.core.kernel.netlink.proc_sockets import MARK, OPTIONS, TRANSPARENT, UNKNOWN_OPTIONS, V6_ONLY
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.features import SOCKET_LISTS
@@ -41,14 +44,6 @@ QUEUE = struct.Struct("=56x I 8x I")
 
 REQUEST = struct.Struct("=BB2xI 2s2s 16s16s I8s")
 """inet_diag_req_v2: family, protocol, states, both ports, both addresses, interface and cookie."""
-
-# Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN.
-V6_ONLY = 11
-MARK = 15
-OPTIONS = 22
-
-TRANSPARENT = 1 << 5
-"""The IP_TRANSPARENT bit in the first byte of ``inet_diag_sockopt``."""
 
 ALL_STATES = 0xFFFFFFFF
 NO_COOKIE = b"\xff" * 8
@@ -118,7 +113,7 @@ def read_tcp_sockets() -> list[TcpSocket]:
     """Return the current namespace's TCP sockets, including those that wait to be accepted or were closed."""
     states = {state.value: state for state in SocketState}
     with Netlink(SOCK_DIAG, "sockets") as netlink:
-        messages = list(_dump_transport(netlink, "tcp", sum(1 << number for number in states), once=True))
+        messages = list(dump_transport(netlink, "tcp", sum(1 << number for number in states), once=True))
     tcp_sockets = []
     for transport, family, body in messages:
         _, sock = _parse_socket(transport, family, body)
@@ -152,22 +147,42 @@ def _dump(
     messages: list[tuple[Transport, Family, bytes]] = []
     with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
         for transport, (_, listening) in TRANSPORTS.items():
-            messages += _dump_transport(netlink, transport, states or listening, once=once)
+            messages += dump_transport(netlink, transport, states or listening, once=once)
     return messages
 
 
-def _dump_transport(
+def dump_transport(
     netlink: Netlink, transport: Transport, states: int, *, once: bool
 ) -> Iterator[tuple[Transport, Family, bytes]]:
+    """Yield the inet_diag_msg of the current namespace's sockets in ``states``. Only CAP_NET_ADMIN sees their marks."""
     protocol, _ = TRANSPORTS[transport]
     families: tuple[Family, ...] = (4, 6)
     for family in families:
         request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states)
         try:
             bodies = netlink.dump(BY_FAMILY, request, repeat_until_stable=not once)
-        except FileNotFoundError as error:  # the kernel has no handler for this family or protocol
-            raise feature_error(SOCKET_LISTS, f"the kernel cannot list {transport.upper()} sockets") from error
+        except FileNotFoundError:  # the kernel has no handler for this family or protocol
+            bodies = _dump_from_proc(transport, family, states)
         yield from ((transport, family, body) for body in bodies)
+
+
+def _dump_from_proc(transport: Transport, family: Family, states: int) -> list[bytes]:
+    try:
+        return proc_sockets.dump(transport, family, states)
+    except (OSError, ValueError) as error:
+        raise feature_error(SOCKET_LISTS, f"the kernel cannot list {transport.upper()} sockets") from error
+
+
+@functools.cache
+def _has_handler(transport: Transport) -> bool:
+    """Return whether sock_diag knows a protocol. A lookup gives the same error for that as for a missing socket."""
+    protocol, _ = TRANSPORTS[transport]
+    with Netlink(SOCK_DIAG, "sockets") as netlink:
+        try:
+            netlink.dump(BY_FAMILY, struct.pack("=BB54x", socket.AF_INET, protocol))
+        except FileNotFoundError:
+            return False
+    return True
 
 
 def read_listeners(namespace: Namespace) -> dict[int, ListeningSocket]:
@@ -250,8 +265,14 @@ def read_tcp_marks(namespace: Namespace) -> dict[tuple[int, int, int, int], int]
     for family in families:
         request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], socket.IPPROTO_TCP, ALL_STATES)
         with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
-            for body in islice(netlink.stream(BY_FAMILY, request), MAX_MARKED):
+            if _has_handler("tcp"):
+                bodies: Iterable[bytes] = netlink.stream(BY_FAMILY, request)
+            else:
+                bodies = _dump_from_proc("tcp", family, ALL_STATES)
+            for body in islice(bodies, MAX_MARKED):
                 _, local = _parse_socket("tcp", family, body)
+                if not local.has_known_options:
+                    continue
                 _, peer_port, padded_peer = PEER.unpack_from(body)
                 marks[local.address or 0, local.port, _parse_address(family, padded_peer)[1], peer_port] = local.mark
     return marks
@@ -366,16 +387,27 @@ def find_client_socket(
 
 
 def find_socket(
-    netlink: Netlink, transport: Transport, family: Family, local: tuple[bytes, int], peer: tuple[bytes, int]
+    netlink: Netlink,
+    transport: Transport,
+    family: Family,
+    local: tuple[bytes, int],
+    peer: tuple[bytes, int],
+    *,
+    with_options: bool = False,
 ) -> tuple[int, ListeningSocket | None]:
-    """Return the inode and the socket with these two ends. The inode is 0 if no process has it open."""
+    """Return the inode and the socket with these two ends. The inode is 0 if no process has it open.
+
+    Without sock_diag, the current namespace is searched, and the socket has its options only ``with_options``.
+    """
     ends = (peer, local) if transport == "udp" else (local, peer)  # for UDP, the kernel takes the sender first
     ports = (port.to_bytes(2, "big") for _, port in ends)
     addresses = (address for address, _ in ends)
     protocol, _ = TRANSPORTS[transport]
     request = REQUEST.pack(PROTOCOL_FAMILY[family], protocol, ALL_STATES, *ports, *addresses, 0, NO_COOKIE)
     code, body = netlink.request(BY_FAMILY, flags=0, body=request)
-    if code:
+    if code and not _has_handler(transport):
+        body = proc_sockets.look_up(transport, local, peer, with_options=with_options)
+    if not body:
         return 0, None
     return _parse_socket(transport, 4 if body[0] == socket.AF_INET else 6, body)
 
@@ -392,7 +424,8 @@ def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[in
     attrs = parse_attributes(body, MESSAGE.size)
     family, address = _parse_address(family, padded_address)
     is_wildcard = address == 0
-    is_v6_only = attrs.get(V6_ONLY) != b"\0"
+    has_known_options = UNKNOWN_OPTIONS not in attrs
+    is_v6_only = has_known_options and attrs.get(V6_ONLY) != b"\0"  # the kernel's default is dual stack
     option_bits = attrs[OPTIONS][0] if OPTIONS in attrs else 0
     return inode, ListeningSocket(
         transport,
@@ -403,6 +436,7 @@ def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[in
         mark=int.from_bytes(attrs.get(MARK, b""), sys.byteorder),
         transparent=bool(option_bits & TRANSPARENT),
         dual_stack=family == 6 and is_wildcard and not is_v6_only,
+        has_known_options=has_known_options,
     )
 
 

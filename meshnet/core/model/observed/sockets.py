@@ -29,7 +29,8 @@ class ListeningSocket:
     """A listening socket in a live namespace.
 
     ``address`` is None for the wildcard address. ``dual_stack`` marks an IPv6 socket that also accepts IPv4. ``uid`` is
-    the user who created the socket. ``process`` is None if the owning process is not visible.
+    the user who created the socket. ``process`` is None if the owning process is not visible. Unless it
+    ``has_known_options``, ``mark``, ``transparent`` and ``dual_stack`` are only the kernel's defaults.
     """
 
     transport: Transport
@@ -41,6 +42,11 @@ class ListeningSocket:
     transparent: bool = False
     dual_stack: bool = False
     process: Process | None = None
+    has_known_options: bool = True
+
+    @property
+    def may_be_transparent(self) -> bool:
+        return self.transparent or not self.has_known_options
 
     @property
     def families(self) -> tuple[Family, ...]:

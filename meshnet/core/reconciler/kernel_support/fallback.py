@@ -74,7 +74,8 @@ class Failure:
         try:
             render(self._program, backend)
             kernel = create_kernel_access(backend, families, self._states)
-            return has_tools and not find_refusals(KernelAccess(kernel.adapters), self._program, backend)
+            is_spare = True
+            return has_tools and not find_refusals(KernelAccess(kernel.adapters), self._program, backend, is_spare)
         except (UnsupportedError, MissingToolError):  # nft is too old, or can't express a rule
             return False
 

@@ -2,6 +2,7 @@
 
 The table in ``core/model/features.py`` says which ones are suspect. Each of those is then loaded alone, in a chain that
 no packet reaches, because a distribution may have backported it and the change may have failed for another reason.
+On a kernel that lists no modules, every feature is suspect.
 """
 
 from __future__ import annotations
@@ -54,8 +55,11 @@ class Refusal:
         return f"the {self.backend} backend needs {' and '.join(lacking)} for {self.feature.name}"
 
 
-def find_refusals(kernel: KernelAccess, program: Program, backend: str) -> tuple[Refusal, ...]:
-    """Return the program's features that the current namespace can't load for lack of a module or a later version."""
+def find_refusals(kernel: KernelAccess, program: Program, backend: str, is_spare: bool = False) -> tuple[Refusal, ...]:
+    """Return the program's features that the current namespace can't load for lack of a module or a later version.
+
+    A backend that loads nothing may just have a broken tool. That counts as a refusal only if it ``is_spare``.
+    """
     trials = _Trials(kernel, program, backend)
     uses = features_in(program, backend)
     tables = {
@@ -67,6 +71,8 @@ def find_refusals(kernel: KernelAccess, program: Program, backend: str) -> tuple
     try:
         bad_tables = [table for table in tables if not trials.loads_table(table)]
         if len(bad_tables) == len(tables) and (refusal := trials.suspect(ANY_RULE)):
+            if not (trials.has_module_list or refusal.versions or is_spare):
+                return ()
             return (refusal,)
         refused = [tables[table] for table in bad_tables]
         for feature, rules in uses.items():
@@ -139,6 +145,7 @@ class _Trials:
         self._backend = backend
         self._nft_version = nft.parse_version(f"v{run_task(nft.begin_version_check)}") if backend == "nftables" else ()
         self._count = 0
+        self.has_module_list = modules.are_listed()
 
     def suspect(self, feature: RuleFeature) -> Refusal | None:
         """Return what the table says that this machine lacks for a feature. A module may just not be loaded yet."""
@@ -151,7 +158,7 @@ class _Trials:
             versions.append(f"Linux {format_version(needs.linux)} or later")
         if self._nft_version and self._nft_version < needs.tool:
             versions.append(f"nft {format_version(needs.tool)} or later")
-        missing = tuple(modules.culprits(names))
+        missing = tuple(modules.culprits(names) if self.has_module_list or versions else names)
         return Refusal(feature, self._backend, missing, tuple(versions)) if missing or versions else None
 
     def loads_table(self, table: TableName) -> bool:

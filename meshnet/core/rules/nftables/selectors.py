@@ -60,6 +60,9 @@ class Selector(NamedTuple):
         return (TRACKED,) if first == "ct" and self.words[1] != "state" else ()
 
 
+FIB_LINKS: dict[str, Literal["", "in", "out"]] = {"": "", "iif": "in", "oif": "out"}
+
+
 def parse_selectors(tokens: NftTokens) -> tuple[Selector, ...]:
     selectors = [_parse_selector(tokens)]
     while tokens.consume("."):
@@ -133,16 +136,17 @@ def _aligned_blocks(first: int, last: int) -> Iterator[tuple[int, int]]:
 def _fib_matches(inputs: set[str], result: str, text: str, family: Family) -> Key:
     if result in ("oif", "check") and inputs - {"iif", "mark"} == {"saddr"} and text in ("missing", "0", "exists"):
         return (ReversePath("iif" in inputs, "mark" in inputs, negated=text != "exists", is_nft=True),)
-    if result != "type" or inputs - {"iif"} not in ({"saddr"}, {"daddr"}):
+    links = inputs & {"iif", "oif"}
+    if result != "type" or len(links) > 1 or inputs - links not in ({"saddr"}, {"daddr"}):
         raise UnknownSyntax
     if text not in ("unspec", "local", "unicast", "broadcast", "multicast", "anycast"):
         raise UnknownSyntax
     side: Literal["source", "destination"] = "source" if "saddr" in inputs else "destination"
-    match = AddressType(side, (text.upper(),), limit_iface="in" if "iif" in inputs else "")
+    match = AddressType(side, (text.upper(),), limit_iface=FIB_LINKS[min(links, default="")])
     if family == 6 and text == "broadcast":
         return (NEVER,)
     if family == 6 and text == "unicast":  # unlike ip6tables, nft gives each address only one type
-        if "iif" in inputs:
+        if links:
             raise UnknownSyntax
         return match, AddressType(side, ("LOCAL", "UNREACHABLE"), negated=True)
     return (match,)

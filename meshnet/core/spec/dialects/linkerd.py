@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from meshnet.core.model.names import INBOUND_PORT, OUTBOUND_PORT
+from meshnet.core.model.names import CLOSE_WAIT_SECONDS, INBOUND_PORT, OUTBOUND_PORT
 from meshnet.core.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.core.model.spec import ALL, Families, Inbound, Outbound, Sidecar, Spec
 from meshnet.core.spec import scalars
@@ -97,8 +97,9 @@ def translate(arguments: Sequence[str]) -> Translation:
         netns = printable(reader.last_value("netns"))
         reader.report("--netns", f"not supported as a Linkerd flag ({netns})", 'move --netns before the "--" separator')
     close_wait_seconds = reader.last_value("timeout-close-wait-secs", default="0")
-    if close_wait_seconds != "0":
-        message = f"only 0 is supported, got {printable(close_wait_seconds)}"
+    is_number = close_wait_seconds.isascii() and close_wait_seconds.isdigit() and len(close_wait_seconds) < 10
+    if not is_number or int(close_wait_seconds) > CLOSE_WAIT_SECONDS:  # meshnet raises the timeout to that anyway
+        message = f"only 0 to {CLOSE_WAIT_SECONDS} is supported, got {printable(close_wait_seconds)}"
         hint = "remove the flag and set the sysctl net.netfilter.nf_conntrack_tcp_timeout_close_wait in the pod"
         reader.report("--timeout-close-wait-secs", message, hint)
     ignored = tuple(f"--{name}" for name in reader.values if FLAGS_BY_NAME[name].ignored)

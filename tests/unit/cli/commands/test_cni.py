@@ -139,7 +139,7 @@ def test_watch_installs_until_a_signal(
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-a.by-meshnet.conflist") == ["bridge", "meshnet-cni"]
 
 
 class FakePluginAccount:
@@ -175,7 +175,9 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
         assert on_node("watch", "--daemon-set", "a/b")[0] == 0
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert node.plugin_types("10-a.conflist") == (["bridge"] if deleted else ["bridge", "meshnet-cni"])
+    assert node.plugin_types(min(node.conf_dir.glob("*.conflist")).name) == (
+        ["bridge"] if deleted else ["bridge", "meshnet-cni"]
+    )
 
 
 @pytest.mark.slow

@@ -87,7 +87,7 @@ def test_ignored_flags() -> None:
 def test_all_problems_are_reported() -> None:
     lines = error_lines(
         "--incomming-proxy-port 4143 -o http --proxy-uid root --inbound-ports-to-ignore 5-4,,7 --netns /proc/5/ns/net "
-        "--timeout-close-wait-secs 3600 --subnets-to-ignore 10.0.0.0/40 -x --ipv6=perhaps stray --log-level"
+        "--timeout-close-wait-secs 7200 --subnets-to-ignore 10.0.0.0/40 -x --ipv6=perhaps stray --log-level"
     )
     prefixes = (
         "--incomming-proxy-port: unknown flag: did you mean --incoming-proxy-port?",
@@ -97,7 +97,7 @@ def test_all_problems_are_reported() -> None:
         "--inbound-ports-to-ignore: invalid range (5-4)",
         "--inbound-ports-to-ignore: invalid port ()",
         "--netns: not supported as a Linkerd flag (/proc/5/ns/net): move --netns before",
-        "--timeout-close-wait-secs: only 0 is supported, got 3600",
+        "--timeout-close-wait-secs: only 0 to 3709 is supported, got 7200",
         "--subnets-to-ignore: invalid prefix length (10.0.0.0/40)",
         "-x: unknown flag",
         "--ipv6: invalid boolean (perhaps)",
@@ -124,8 +124,9 @@ def test_conflicts_name_the_flags() -> None:
     assert line.startswith("--subnets-to-ignore: fd00::/8 is IPv6")
 
 
-def test_zero_close_wait_timeout_is_accepted() -> None:
-    build_spec(f"{REQUIRED_FLAGS} --timeout-close-wait-secs 0")
+@pytest.mark.parametrize("seconds", [0, 3600, 3709])
+def test_a_close_wait_timeout_that_meshnet_covers_is_accepted(seconds: int) -> None:
+    assert build_spec(f"{REQUIRED_FLAGS} --timeout-close-wait-secs {seconds}") == build_spec(REQUIRED_FLAGS)
 
 
 def test_no_two_flags_share_a_name() -> None:
