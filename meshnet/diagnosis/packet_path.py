@@ -12,6 +12,7 @@ from meshnet.core.model.layout import table
 from meshnet.core.model.rule_id import RuleId
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.rules.trace import End, Trace
+from meshnet.diagnosis.network_policy import reason_with_policy
 from meshnet.diagnosis.subject import LoadedRules
 
 RESULT_DESCRIPTIONS = {
@@ -143,7 +144,7 @@ def describe_trace(trace: Trace, loaded_rules: LoadedRules, title: str = "") -> 
         port=trace.port,
         app_sees=format_address(trace.family, trace.source) if is_delivered_directly else None,
         end=trace.end,
-        reason=trace.reason,
+        reason=reason_with_policy(trace),
         destination=format_address(trace.family, trace.destination),
         interface=trace.link,
         mark=trace.mark,

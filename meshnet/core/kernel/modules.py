@@ -55,8 +55,6 @@ def describe(names: Sequence[str]) -> str:
 
 def remedy(names: Sequence[str]) -> str:
     """Return the steps that provide the modules, one on each line."""
-    if not are_listed():
-        return f"this kernel has no loadable modules, so use one that is built with {' and '.join(names)}"
     release = os.uname().release
     steps = [
         f"as root on the host, run: modprobe -a {' '.join(names)}",
@@ -64,6 +62,8 @@ def remedy(names: Sequence[str]) -> str:
     ]
     if os.path.isdir(MODULES_DIRECTORY) and os.listdir(MODULES_DIRECTORY) and not os.path.isdir(_directory()):
         steps.insert(0, f"reboot if the kernel was upgraded: {MODULES_DIRECTORY} has no modules for {release}")
+    if not are_listed():
+        steps[1] = "if this kernel has no loadable modules, use one that has them built in"
     return "\n".join(steps)
 
 

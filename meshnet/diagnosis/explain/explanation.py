@@ -18,7 +18,6 @@ from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.by_name import NameVerdict
 from meshnet.diagnosis.cgroups import cgroup_number
 from meshnet.diagnosis.conversations.capture_rules import conditions, of_kind
-from meshnet.diagnosis.explain.network_policy import network_policy_notes
 from meshnet.diagnosis.explain.prediction import Arrival, Predictor
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.packet_path import Hop as Hop
@@ -138,7 +137,6 @@ def explain(
         steps.append(describe_trace(branch.result.trace, loaded_rules, title))
         outcomes.append(_describe_outcome(flow, branch, steps[-1], loaded_rules))
         notes += branch.result.trace.assumptions
-        notes += network_policy_notes(branch.result.trace)
         notes += _arrival_notes(flow, branch.result, loaded_rules, has_sockets=sockets is not None)
     is_address_assumed = loaded_rules.network is None and packet.dst and not settings.addresses
     if is_address_assumed and not any(branch.result.trace.link for branch in branches):

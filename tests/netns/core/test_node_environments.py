@@ -178,4 +178,4 @@ END
     """
     allowed, _, denied = shell(script).partition("\ndropped")
     assert allowed.startswith("direct") and "10.99.2.1" in allowed
-    assert "NetworkPolicy denies" in denied and "NetworkPolicy" not in allowed
+    assert "NetworkPolicy denies" in " ".join(denied.split()) and "NetworkPolicy" not in allowed

@@ -25,6 +25,7 @@ BACKEND = "iptables-legacy"
 
 
 def unload(monkeypatch, *unloaded):
+    monkeypatch.setattr(refusals_module.modules, "are_listed", lambda: True)
     monkeypatch.setattr(modules, "culprits", lambda names: [name for name in names if name in unloaded])
 
 

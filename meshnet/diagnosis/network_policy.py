@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 from meshnet.core.model.text import printable
 from meshnet.core.rules.trace import Trace
@@ -13,22 +12,20 @@ DIRECTIONS = {"tw": "ingress", "pi": "ingress", "fw": "egress", "po": "egress"}
 DEFAULT_DENY = ("no policies passed packet", "no profiles matched")
 """In the comments of an endpoint's last rules. Its other rules drop invalid or encapsulated packets."""
 
-LIST_POLICIES = "`kubectl get networkpolicy -A` lists those of Kubernetes, and calicoctl Calico's own"
 
-
-def network_policy_notes(trace: Trace) -> Iterator[str]:
-    """Yield a note if Calico dropped the packet for a policy, with either of its netfilter dataplanes."""
+def reason_with_policy(trace: Trace) -> str:
+    """Return why a trace ended, and the cause if Calico dropped the packet for a policy, with iptables or nftables."""
     if trace.end in ("delivered", "undecided") or not trace.hops:
-        return
+        return trace.reason
     hop = trace.hops[-1]
     match = CALICO_CHAIN.fullmatch(hop.chain)
     if match is None or hop.rule is None:
-        return
+        return trace.reason
     kind, name = match.groups()
     if kind in ("pi", "po"):
-        yield f"a NetworkPolicy denies this request with one of its {DIRECTIONS[kind]} rules; {LIST_POLICIES}"
-    elif any(text in hop.rule.comment for text in DEFAULT_DENY):
-        yield (
-            f"a NetworkPolicy denies this request: none allows it as {DIRECTIONS[kind]} of the pod on "
-            f"{printable(name)}; {LIST_POLICIES}"
-        )
+        return f"{trace.reason}, because an {DIRECTIONS[kind]} rule of a NetworkPolicy denies it"
+    comments = f"{hop.rule.comment} {hop.rule.text}"  # with iptables, a rule has several
+    if any(text in comments for text in DEFAULT_DENY):
+        traffic = f"{DIRECTIONS[kind]} of the pod on {printable(name)}"
+        return f"{trace.reason}, because a NetworkPolicy denies it: none allows it as {traffic}"
+    return trace.reason
