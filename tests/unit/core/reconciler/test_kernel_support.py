@@ -25,7 +25,7 @@ BACKEND = "iptables-legacy"
 
 
 def unload(monkeypatch, *unloaded):
-    monkeypatch.setattr(refusals_module.modules, "are_listed", lambda: True)
+    monkeypatch.setattr(modules, "are_listed", lambda: True)
     monkeypatch.setattr(modules, "culprits", lambda names: [name for name in names if name in unloaded])
 
 
@@ -101,7 +101,9 @@ def test_gvisor_gets_only_what_it_can_load():
     ],
 )
 def test_another_backend_needs_its_tools_and_its_modules(monkeypatch, refusing, has_nft, alternative):
-    monkeypatch.setattr(fallback, "find_refusals", lambda _kernel, _program, name: ["no"] if name in refusing else [])
+    monkeypatch.setattr(
+        fallback, "find_refusals", lambda _kernel, _program, name, *_: ["no"] if name in refusing else []
+    )
     monkeypatch.setattr(fallback, "has_nft", lambda: has_nft)
     monkeypatch.setattr(fallback, "create_kernel_access", lambda *_: MemoryHost())
     assert fallback.Failure(ToolError("refused"), MemoryHost(), program(), BACKEND, ()).alternative == alternative
