@@ -34,7 +34,8 @@ def test_the_agent_exits_for_new_mounts_after_a_snap_refresh(tmp_path):
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
     result = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
     assert (result.returncode, "has become read-only" in result.stderr) == (3, True), result.stderr
-    assert "meshnet-cni" in (tmp_path / "node/var/snap/microk8s/2/args/cni-network/10-a.conflist").read_text()
+    copy = tmp_path / "node/var/snap/microk8s/2/args/cni-network/10-a.by-meshnet.conflist"
+    assert "meshnet-cni" in copy.read_text()
 
 
 @pytest.mark.slow

@@ -3,13 +3,19 @@
 import pytest
 
 from tests.cni.api import injected_pod
-from tests.cni.test_pods import add
+from tests.cni.conftest import netns_path
+from tests.cni.runner import call
 from tests.netns.rigging.commands import meshnet
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.snapshot import snapshot
 
 SYSCTL = "net.ipv4.conf.all.src_valid_mark"
 OWN_SPEC = {"meshnet/spec": "{}"}
+
+
+def add(config, pod):
+    arguments = "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=uid-web"
+    call("ADD", "meshnet-cni", config, "one", netns_path(pod), arguments=arguments)
 
 
 @pytest.mark.parametrize("source", ["manifest", "hand-written spec", "injected"])

@@ -181,3 +181,16 @@ class DrawnNode:
             assert plugins[0]["type"] != "meshnet-cni", f"no plugin in {path.name} creates the interface"
             usable.append(plugins)
         return usable[0]
+
+
+CHANGES = ("rewrite_network", "switch_provider", "start_multus", "start_multus", "stop_multus")
+
+
+def assert_network_is_current(node, plugins):
+    """Pods get the provider's present plugins, through Multus if that runs."""
+    expected = [plugin for data in node.provider.values() for plugin in data.get("plugins", [data]) if "type" in plugin]
+    types = [plugin["type"] for plugin in plugins if plugin["type"] != "meshnet-cni"]
+    assert types[0].startswith("multus") == bool(node.multus)
+    if not node.multus:  # Multus keeps what it found when it started
+        assert types == [plugin["type"] for plugin in expected]
+        assert all(plugin.get("revision", node.revision) == node.revision for plugin in plugins)

@@ -9,11 +9,10 @@ import pytest
 from meshnet.cni.install.node import installed_config
 from meshnet.cni.install.placement import find_paths
 from tests.unit.cli.invocation import make_cli_runner
-from tests.unit.cni.drawn_nodes import DrawnNode
+from tests.unit.cni.drawn_nodes import CHANGES, DrawnNode, assert_network_is_current
 from tests.unit.cni.nodes import PLUGIN
 
 SEED = int(os.environ.get("MESHNET_TEST_SEED") or 0)
-CHANGES = ("rewrite_network", "switch_provider", "start_multus", "start_multus", "stop_multus")
 STEP_COUNT = 12
 
 
@@ -64,16 +63,6 @@ def play(tmp_path, capsys):
                 raise
 
     return play
-
-
-def assert_network_is_current(node, plugins):
-    """Pods get the provider's present plugins, through Multus if that runs."""
-    expected = [plugin for data in node.provider.values() for plugin in data.get("plugins", [data]) if "type" in plugin]
-    types = [plugin["type"] for plugin in plugins if plugin["type"] != "meshnet-cni"]
-    assert types[0].startswith("multus") == bool(node.multus)
-    if not node.multus:  # Multus keeps what it found when it started
-        assert types == [plugin["type"] for plugin in expected]
-        assert all(plugin.get("revision", node.revision) == node.revision for plugin in plugins)
 
 
 @pytest.mark.parametrize("number", range(21))

@@ -10,10 +10,8 @@ from meshnet.cni.install.installer import DesiredState, Installer
 from meshnet.cni.install.node import installed_config
 from meshnet.cni.install.node_files import execute_step
 from meshnet.cni.install.placement import find_paths
-from tests.unit.cni.drawn_nodes import DrawnNode
+from tests.unit.cni.drawn_nodes import CHANGES, DrawnNode, assert_network_is_current
 from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
-from tests.unit.cni.test_node_histories import CHANGES, SEED, assert_network_is_current
-from tests.unit.cni.test_watcher import Clock
 
 ORIGINAL = "10-a.conflist"
 COPY = "10-a.by-meshnet.conflist"
@@ -22,12 +20,12 @@ COPY = "10-a.by-meshnet.conflist"
 class WatchedNode(Node):
     def __init__(self, directory, **extra):
         super().__init__(directory, is_watched=True, **extra)
-        self.clock = Clock()
-        self.watcher = Watcher(self.installer, self.logged.append, lambda _: False, self.clock)
+        self.now = 1000.0
+        self.watcher = Watcher(self.installer, self.logged.append, lambda _: False, lambda: self.now)
         self.original = self.put(ORIGINAL, CONFLIST)
 
     def poll(self, seconds=1):
-        self.clock.now += seconds
+        self.now += seconds
         return self.watcher.poll()
 
     def pod_plugins(self):
@@ -125,7 +123,7 @@ def test_another_mesh_in_the_original_is_not_hidden_by_the_copy(node):
 
 @pytest.mark.parametrize("number", range(20))
 def test_a_drawn_node_keeps_the_plugin_through_a_boot_without_the_agent(tmp_path, number):
-    node = DrawnNode(tmp_path, Random(SEED + number))
+    node = DrawnNode(tmp_path, Random(number))
     (node.bin_dir / "meshnet-cni").write_text(PLUGIN)
     (node.bin_dir / "meshnet-cni").chmod(0o755)
     paths = find_paths(node.layout.profile, None, None, str(node.root))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
+from meshnet.core.kernel import modules
 from meshnet.core.kernel.netfilter.detect import BACKEND, Backend, FamilyState, has_nft
 from meshnet.core.model.errors import BusyError, MissingToolError, ToolError, UnsupportedError
 from meshnet.core.model.hooks import TableName
@@ -39,6 +40,8 @@ class Failure:
         self._refusals = find_refusals(kernel, program, backend)
         tool_output = printable(" ".join((error.detail or error.problems[0]).split()), MAX_DISPLAY_LENGTH)
         self.reason = "; ".join(map(str, self._refusals)) or tool_output
+        if self._refusals and not modules.are_listed():  # then only the trials point to the modules
+            self.reason += f" ({tool_output})"
 
     @cached_property
     def alternative(self) -> Backend | None:

@@ -139,7 +139,7 @@ def test_a_kernel_that_cannot_log_still_rejects(machine, monkeypatch):
     machine.kernels[LEGACY] = LimitedHost("NFLOG")
     with open_session() as session:
         (warning,) = session.apply(FIREWALL).notices
-    assert "missing from the events: " in warning
+    assert "missing from the events: " in warning and warning.rstrip(")").endswith("refused")
     assert "-j REJECT" in machine.kernels[LEGACY].fakes[LEGACY].save(4)
 
 
