@@ -5,6 +5,7 @@ from __future__ import annotations
 from meshnet.core.model.plan import ChangeSet
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
+from meshnet.core.reconciler.apply import RULES_ONLY
 from meshnet.core.reconciler.record import pod_spec
 from meshnet.core.reconciler.session import CLASH_WARNING, Session
 from meshnet.diagnosis.observe.agreement.changed_facts import report_changed_facts
@@ -25,7 +26,7 @@ def describe_differences(update: Update) -> Changes:
         return describe_changes(session, changes)
     if changes.empty:
         return replace(describe_changes(session, changes), follows=True)
-    changes = session.preview(spec)  # with the lines of the record
+    changes = session.preview(spec, RULES_ONLY)  # with the lines of the record
     if session.installed_plan().backends != (session.backend,):
         return describe_changes(session, changes)  # rules that are absent, or in another backend, are never in sync
     judgement = judge_and_report(session, spec)

@@ -24,6 +24,7 @@ from tests.cni.runner import run_plugin
 from tests.netns.probe.running_pods import INIT_BACKENDS
 from tests.netns.rigging.commands import meshnet_init
 from tests.netns.rigging.pods import CLIENT, INET, POD, REMOTE
+from tests.netns.rigging.records import with_rules_of
 from tests.netns.rigging.shell import run
 from tests.seed import SEED
 
@@ -171,17 +172,6 @@ def load_other_rules(rng, drawn):
     other = replace(drawn.spec, outbound=replace(outbound, exclude_ports=excluded))
     with Session(drawn.pod.pod.ref, drawn.backend) as session:
         session.apply_plan(with_rules_of(session.installed_plan(), session.compile(other)))
-
-
-def with_rules_of(installed, other):
-    def mix(mine, theirs):
-        record = [chain for chain in mine.chains if "record" in chain.name.lower()]
-        rules = [chain for chain in theirs.chains if "record" not in chain.name.lower()]
-        return replace(theirs, chains=(*rules, *record))
-
-    by_table = {(table.family, table.table): table for table in installed.tables}
-    tables = tuple(mix(by_table.get((table.family, table.table), table), table) for table in other.tables)
-    return replace(other, tables=tables, nft=tuple(map(mix, installed.nft, other.nft)))
 
 
 CHANGES = {"none": [leave_alone], "fact": [gain_an_address], "rule": [exempt_a_port, load_other_rules]}

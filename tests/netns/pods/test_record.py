@@ -7,8 +7,8 @@ from meshnet.core.model.plan import without_record
 from meshnet.core.reconciler import record
 from meshnet.core.reconciler.session import Session
 from meshnet.diagnosis.observe.agreement.judge import Answer, judge
-from tests.netns.pods.test_agreement import with_rules_of
 from tests.netns.rigging.commands import MESHNET
+from tests.netns.rigging.records import with_rules_of
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.specs import spec
 from tests.running import run_command

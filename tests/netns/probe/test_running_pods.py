@@ -127,7 +127,7 @@ def test_every_command_notices_a_lost_policy_rule(pod, tmp_path):
         assert meshnet.verify(**target) and meshnet.status(**target).ok and not meshnet.diff(**target)
         with script(pod.pod, "ip rule del fwmark 0x539/0xfff", "true"):
             result = meshnet.verify(**target)
-            assert not result and result.spec_origin == "rules"
+            assert not result and result.spec_origin == "record"
             assert result.answer == (
                 "traffic does not get through: from proxy to application, "
                 "the SYN-ACK leaves by eth0 instead of going back to the proxy"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from meshnet.core.compiler.pipeline import compile_spec
 from meshnet.core.kernel.netns import NamespaceRef
 from meshnet.core.model.facts import Facts
+from meshnet.core.reconciler.record import with_record
 from meshnet.core.reconciler.session import Session
 from meshnet.core.render.plan import render
 from meshnet.probe.listen import make_transparent
@@ -48,7 +49,9 @@ def session(site):
 def apply_earlier_rules(site, fields):
     """Apply the rules that 0.2.0 wrote."""
     with session(site) as opened:
-        opened.apply_plan(render(compile_spec(spec(fields), Facts(has_clash_modules=False)), site.backend))
+        facts = Facts(has_clash_modules=False)
+        plan = render(compile_spec(spec(fields), facts), site.backend)
+        opened.apply_plan(with_record(plan, (spec(fields),), facts))
 
 
 @dataclass
