@@ -35,6 +35,8 @@ nav:
       - The return path: background/return-path.md
       - Rules for domains: background/domain-rules.md
       - The port clash: background/port-clash.md
+      - The default pod's rules: background/default-rules.md
+      - Choose an inbound mode: background/modes.md
       - Differences from Istio's rules: background/profiles.md
   - Use a proxy:
       - For a user, a service or a LAN: guides/proxy.md

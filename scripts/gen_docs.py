@@ -1,4 +1,4 @@
-"""Regenerate the reference pages for the spec and the kernel's features.
+"""Regenerate the reference pages for the spec, the kernel's features and the default rules.
 
 Tests fail if one is out of date. With --options, write the page that repeats --help instead, which only the site has.
 """
@@ -22,6 +22,7 @@ from meshnet.core.model.features import Needs
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from scripts.rules_page import render_rules_page
 from scripts.spec_page import render_host_reference, render_reference
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -133,6 +134,7 @@ def main() -> None:
     (REFERENCE / "spec.md").write_text(render_reference(), encoding="utf-8")
     (REFERENCE / "host.md").write_text(render_host_reference(), encoding="utf-8")
     (REFERENCE / "requirements.md").write_text(render_requirements(), encoding="utf-8")
+    (REFERENCE.parent / "background" / "default-rules.md").write_text(render_rules_page(), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -7,8 +7,9 @@ from fnmatch import fnmatchcase
 from meshnet.core.model.host_spec import AnySpec, HostSpec
 from meshnet.core.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.core.model.rule_id import NO_LISTENER_SUFFIX, RuleId
+from meshnet.core.render.pod_reasons import POD_REASONS
 
-# Patterns of rule ids, separated by spaces: the reason. The first row that matches decides.
+# Patterns of rule ids, separated by spaces: the reason. The first row that matches decides, after POD_REASONS.
 RULE_REASONS = {
     "*.entry": "Send the packets of this hook through meshnet's chain.",
     "*.translation.keep": "Keep conntrack and NAT on. Connections that an earlier spec redirected need them.",
@@ -51,7 +52,6 @@ RULE_REASONS = {
     "replies only to a transparent socket, which needs privileges.",
     "*.return-path.* *.udp.source-*": "A local connection from a foreign address is a proxy that acts for a client. "
     "Remember it, so that its replies can be recognised.",
-    "*.clash.ports": "Move the proxy's source port below the range that clients use, so that the two don't clash.",
     "raw.*.clash.* raw.upstream.* raw.*.upstream.*": "Track the proxy's connections in their own conntrack zone. They "
     "have the client's address, and conntrack would otherwise confuse them with the client's.",
     "*.clash.*": "Port clash: let a client connect from a port that the proxy already uses with that client's address.",
@@ -96,7 +96,6 @@ RULE_REASONS = {
     "mangle.post.seal.*": "Kill switch: look at each connection that must not leave directly.",
     "*.seal.* *.seal": "Kill switch: label what is proxied or rejected, so that it can't leave directly.",
     # The rules of a Host, and gateways
-    "*.tproxy.tag": "Record in conntrack that the connection is intercepted, so that it can't pass for an older one.",
     "*.mid-stream": "Leave alone the connections that are older than the rules. Intercepting them would break them.",
     "*.capture.names *.capture.senders": "For DNS and synthetic addresses, find out whose proxy serves the client's "
     "names.",
@@ -128,12 +127,10 @@ RULE_REASONS = {
     # A sidecar
     "*.capture-unmarked *.accept-unmarked": "Deliver packets for this pod's addresses to the proxy without a mark. "
     "A sysctl such as src_valid_mark would apply that mark to the route back to the client.",
-    "*.in.early.*": "Hand the later segments of an intercepted connection to the proxy's socket at once.",
-    "*.out.early.*": "The rest of the chain is for new connections on lo and for resets. Let other segments skip it.",
     "*.vm.client": "Keep a client with the proxy, even if the pod's DNAT gives its packets a VM's address.",
     "*.vm.request": "Clear the proxy's mark, so that the pod's DNAT can route the connection to a VM.",
     "*.vm.reply": "Mark a VM's replies to the proxy, which connected from the client's address, for local delivery.",
-    "*.guard.*-passthrough *.guard.*-localhost": "Drop packets that carry an address of lo over another interface. "
+    "*.guard.*-localhost": "Drop packets that carry an address of lo over another interface. "
     "A neighbour could otherwise pose as a local client.",
     "*.invalid *.invalid.drop": "Drop packets that conntrack calls invalid. They skip NAT, and would cause a reset.",
     "*.passthrough *.passthrough.*": "Don't intercept the proxy's connections from its passthrough address, such as "
@@ -176,7 +173,7 @@ def rule_reason(rule_id: RuleId, spec: AnySpec) -> str:
     if rule_id.is_host_rule and index.isdecimal() and isinstance(spec, HostSpec) and rule_id.table != "raw":
         action = spec.rules[int(index)].action
         return f"Match the traffic of rules[{index}] (action: {action}). The first rule that matches decides."
-    rows = RULE_REASONS.items()
+    rows = (*POD_REASONS.items(), *RULE_REASONS.items())
     matches = (
         reason for patterns, reason in rows if any(fnmatchcase(rule_id.base, pattern) for pattern in patterns.split())
     )

@@ -1,10 +1,14 @@
 """``compile -v`` adds comments that say why each rule is there, and changes nothing else."""
 
+import re
+import runpy
 from pathlib import Path
 
 import pytest
 
 import meshnet
+from meshnet.core.compiler.pipeline import compile_spec
+from meshnet.core.model.facts import Facts
 from meshnet.core.model.rule_id import RuleId
 from meshnet.core.render.reasons import SELECTION, rule_reason
 
@@ -57,3 +61,20 @@ def test_reason_fits_its_rule(rule_id, words):
     rules = [{"from": {"users": [user]}, "action": action} for user, action in ((1, "direct"), (2, "reject"))]
     spec = meshnet.load({**POD, "kind": "Host", "name": "lan", "rules": rules})
     assert words in rule_reason(RuleId(rule_id), spec)
+
+
+@pytest.mark.parametrize("mode", ["redirect", "tproxy"])
+def test_rules_with_different_jobs_have_different_reasons(mode):
+    spec = meshnet.load({**POD, "inbound": {"mode": mode, "originalSource": True}})
+    program = compile_spec(spec, Facts())
+    jobs = {}
+    for rule in (*program.rules(), *(entry.rule for entry in program.entries)):
+        job = re.sub(r"[ug]id-\d+$", "", rule.id)
+        jobs.setdefault(rule_reason(rule.id, spec), set()).add(job)
+    assert [shared for shared in jobs.values() if len(shared) > 1] == []
+
+
+def test_the_page_of_default_rules_is_up_to_date():
+    root = EXAMPLES.parents[1]
+    render = runpy.run_path(str(root / "scripts/rules_page.py"))["render_rules_page"]
+    assert (root / "docs/background/default-rules.md").read_text() == render(), "run `make docs`"
