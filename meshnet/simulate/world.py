@@ -198,7 +198,7 @@ class SimulatedKernel:
             # With SNAT, the socket is bound to the original source, not to the reply's destination.
             _, address, port, _, _ = connection.original
         sock = self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)
-        if sock is None and (packet.protocol, packet.flags) == (TCP, SYN) and self.routing.is_local(address):
+        if sock is None and (packet.protocol, packet.flags) == (TCP, SYN):
             return self.sockets.assumed_listener(self.family, TCP, port)
         return sock
 
