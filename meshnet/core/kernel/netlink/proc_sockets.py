@@ -107,7 +107,9 @@ def _read_options(inodes: set[int]) -> dict[int, bytes]:
     """Return the attributes of the sockets whose owners are found in time, by inode."""
     options: dict[int, bytes] = {}
     remaining = {f"socket:[{inode}]": inode for inode in inodes}
-    for pid, fd, target in _open_files() if remaining else ():
+    if not remaining:
+        return options
+    for pid, fd, target in _open_files():
         if target in remaining:
             with contextlib.suppress(OSError):
                 options[remaining[target]] = _options_of(pid, fd, remaining[target])
