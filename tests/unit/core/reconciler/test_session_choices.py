@@ -120,6 +120,7 @@ def test_replacing_a_named_backend_is_worth_a_warning(requested, warnings):
 
 
 def test_only_the_automatic_choice_falls_back_to_another_backend(machine, monkeypatch):
+    monkeypatch.setattr("meshnet.core.kernel.modules.are_listed", lambda: True)
     machine.kernels[LEGACY] = LimitedHost("-m owner")
     monkeypatch.setattr(fallback, "find_refusals", lambda *args: ["no xt_owner"] if LEGACY in args else [])
     monkeypatch.setattr(fallback, "explained", lambda error, _, advice: ToolError(error.message, advice))
