@@ -15,8 +15,9 @@ EXCLUSION_KINDS = ("earlier-rule", "half-excluded", "not-redirected")
 
 def with_pod_state(findings: list[Finding], pod: PodState, namespace_option: str, *, is_asked: bool) -> list[Finding]:
     """Return the findings for a pod with a record. If the user ``is_asked`` about one connection, none is added."""
+    findings = [finding for finding in findings if not _is_wanted(finding, pod)]
     if not pod.mismatch:
-        return [finding for finding in findings if not _is_wanted(finding, pod)]
+        return findings
     fix, commands = _restoration(pod, namespace_option)
     revised = []
     for finding in findings:
@@ -36,7 +37,8 @@ def with_pod_state(findings: list[Finding], pod: PodState, namespace_option: str
 def _is_wanted(finding: Finding, pod: PodState) -> bool:
     if finding.kind == "one-family":
         return pod.names_families
-    return finding.kind in EXCLUSION_KINDS and not _blames_foreign_rule(finding) and finding.culprit is not None
+    blames_own_rule = finding.culprit is not None and not _blames_foreign_rule(finding)
+    return not pod.mismatch and finding.kind in EXCLUSION_KINDS and blames_own_rule
 
 
 def _blames_foreign_rule(finding: Finding) -> bool:
