@@ -7,13 +7,20 @@ from dataclasses import replace
 
 from meshnet.api.known_specs import spec_of_rules
 from meshnet.api.verify_stages.target import CannotRun, Target
+from meshnet.core.model import value
 from meshnet.core.model.errors import MeshnetError, StoreError
 from meshnet.core.model.rule_id import find_rule_ids
 from meshnet.core.model.spec_origin import SpecOrigin
+from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
+from meshnet.diagnosis.conversations.capture_rules import describe_hop
 from meshnet.diagnosis.observe.agreement.judge import judge
+from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.pod import PodSettings, simulated_network
+from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.host import store
 from meshnet.host.losses import Losses, find_losses, is_written_by_istio
 from meshnet.probe.results import Verification, noting
+from meshnet.simulate.search.bypass import find_bypass, has_diverting_rule
 
 DRIFTED = "the namespace does not match the spec; run `meshnet diff` for details"
 NO_CLASH_RULES = "the rules against the port clash are missing, so some clients behind a NAT hang; run `meshnet apply`"
@@ -22,6 +29,32 @@ NO_SEAL = "the rules have no kill switch, like those of 0.3.0, so packets can le
 
 def check_rules(target: Target) -> Verification:
     """Return the rules and routes that the kernel has lost, and a packet that a pod treats unlike its spec."""
+    result = _check_own_rules(target)
+    return replace(result, mismatch=result.mismatch or _foreign_bypass(target))
+
+
+def _foreign_bypass(target: Target) -> str:
+    """Describe a connection that another program's rule takes past a pod's proxy, or return ""."""
+    spec = target.pod_spec
+    if spec is None or not spec.is_only_a_sidecar:
+        return ""
+    try:
+        loaded, active = target.observed
+    except MeshnetError:  # the probes report that
+        return ""
+    rule_sets = [rules for rules in loaded.rules if rules.family in target.scene.families_in_use]
+    if active.order_warnings or not any(map(has_diverting_rule, rule_sets)):
+        return ""
+    network = simulated_network(rules_from_spec(spec, facts=target.facts), Packet(), PodSettings())
+    network = value.replace(network, sets=target.network.sets)
+    for rules in rule_sets:
+        if bypass := find_bypass(rules, network):
+            rule = printable(describe_hop(bypass.hop), MAX_DISPLAY_LENGTH)
+            return f"this packet bypasses the proxy: {bypass.flow}; remove or narrow another program's rule: {rule}"
+    return ""
+
+
+def _check_own_rules(target: Target) -> Verification:
     if target.drift is None:
         raise CannotRun("the rules can't be read")
     if not target.drift:

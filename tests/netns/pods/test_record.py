@@ -53,6 +53,23 @@ def test_a_record_never_overrides_a_file(pod):
     assert ":5432/tcp" in result.answer
 
 
+@pytest.mark.parametrize(
+    ("backend", "hook", "rule", "is_bypass"),
+    [
+        ("iptables-nft", "filter hook output priority -300", "tcp dport 5432 notrack", True),
+        ("nftables", "nat hook output priority -150", "tcp dport 5432 dnat to 10.77.0.1:5433", True),
+        ("nftables", "nat hook output priority -50", "tcp dport 5432 dnat to 10.77.0.1:5433", False),
+    ],
+    ids=["notrack", "earlier-nat", "later-nat"],
+)
+def test_verify_names_a_foreign_rule_that_defeats_the_spec(pod, backend, hook, rule, is_bypass):
+    write(pod, DEFAULT, backend)
+    run(pod.pod, "nft", "-f", "-", text=f"table ip other {{\nchain out {{\ntype {hook}\n{rule}\n}}\n}}\n")
+    result = meshnet.verify(DEFAULT, netns=pod.name)
+    assert result.ok != is_bypass, result
+    assert (":5432/tcp" in result.answer and "ip other out:1" in result.answer) == is_bypass
+
+
 def test_a_damaged_record_is_ignored_and_the_rules_still_count(pod):
     write(pod, EXCLUDING)
     run(pod.pod, "iptables-nft", "-t", "nat", "-D", "MESHNET_RECORD", "3")
