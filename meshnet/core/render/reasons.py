@@ -24,10 +24,6 @@ RULE_REASONS = {
     "if another program's NAT serves that port.",
     "*.closed-port.exclude.ports": "Leave a SYN for an excluded port to the kernel. Otherwise it would be refused even "
     "if another program's NAT serves that port.",
-    "*.closed-port.host-proxy": "A Host spec proxies or rejects this SYN, so it needs no listener on its port. Without "
-    "this rule, it would never reach that spec's proxy.",
-    "*.closed-port.host-forward": "A Host spec forwards this SYN, so its server is elsewhere. Without this rule, the "
-    "forwarded port would be refused.",
     "*.closed-port.mark": "Nothing listens for this SYN. Mark it, or the filter table, which alone can reject, would "
     "not recognise it.",
     "*.closed-port.accept": "Keep the marked SYN away from TPROXY and later mangle rules. They would overwrite the "

@@ -19,9 +19,7 @@ from meshnet.core.compiler.common import TO_THIS_HOST
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, MATCH_ALL, PREROUTING_CHAIN, Draft
 from meshnet.core.compiler.passes.inbound import add_exclusions, port_matches
 from meshnet.core.compiler.passes.port_clash import NOT_FROM_LOOPBACK_INTERFACE
-from meshnet.core.model import labels
 from meshnet.core.model.hooks import TableName
-from meshnet.core.rules.extensions.connlabel import HasLabel
 from meshnet.core.rules.extensions.mark import has_mark, set_mark
 from meshnet.core.rules.extensions.protocol import TCP
 from meshnet.core.rules.extensions.reject import RESET, Reject
@@ -50,8 +48,5 @@ def _mark_closed_ports(draft: Draft) -> None:
     draft.add(("mangle", PREROUTING_CHAIN), "in.closed-port.enter", selected, Jump(LISTENER_CHAIN), SPEC_FIELD)
     draft.add(chain, "in.closed-port.listening", [HasSocket(wildcard=True)], Return(), SPEC_FIELD)
     add_exclusions(draft, chain, "in.closed-port.exclude")
-    if any(spec.is_host for spec in draft.intent.captures):
-        for name, label in (("host-proxy", labels.SEALED), ("host-forward", labels.FORWARDED)):
-            draft.add(chain, f"in.closed-port.{name}", [HasLabel(label)], Return(), SPEC_FIELD)
     draft.add(chain, "in.closed-port.mark", MATCH_ALL, set_mark(draft.spec.marks.connection_mark), SPEC_FIELD)
     draft.add(chain, "in.closed-port.accept", MATCH_ALL, Accept(), SPEC_FIELD)
