@@ -17,7 +17,7 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
-from meshnet.diagnosis.relay_sockets import is_relay_socket
+from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.proxy_listeners import NO_PROXY, listener_problem, may_match, serves
 from meshnet.host.proxy_listeners import proxy_problem as proxy_problem

@@ -205,5 +205,5 @@ def test_check_accepts_an_ipv6_passthrough_address_as_0_2_0_loaded_it(config, po
     }
     settings = config(interception=interception, backend="iptables-nft")
     call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
-    run(pod, "sh", "-c", "ip6tables-nft-save | grep -v 'guard.*-passthrough' | ip6tables-nft-restore")
+    run(pod, "sh", "-c", "ip6tables-nft-save | grep -v 'guard.*-passthrough\\|RECORD' | ip6tables-nft-restore")
     call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))

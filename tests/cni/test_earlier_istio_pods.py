@@ -3,6 +3,7 @@
 import pytest
 
 from meshnet.cni.plugin.traffic import treats_traffic_differently
+from meshnet.core.model.plan import without_record
 from meshnet.core.model.spec import Inbound
 from meshnet.core.reconciler.session import Session
 from meshnet.core.spec.load import load_data
@@ -23,7 +24,7 @@ def test_rules_without_the_exceptions_still_count_as_the_spec(connected_pod, mon
     spec = istio_spec(mode, "10.0.0.0/8")
     with monkeypatch.context() as patch, Session(connected_pod.ref, "iptables-nft") as session:
         patch.setattr(Inbound, "has_istio_proxy", False)
-        session.apply(spec)
+        session.apply_plan(without_record(session.compile(spec)))
     with Session(connected_pod.ref, "iptables-nft") as session:
         assert session.preview(spec).differences
         assert not treats_traffic_differently(session, spec, is_starting)
@@ -36,7 +37,7 @@ def test_only_a_pod_from_0_6_0_may_lack_the_rules_for_localhost(connected_pod, m
     spec = load_data({"families": ["ipv4"], "inbound": {"validationPort": 15002}}, "test")
     with monkeypatch.context() as patch, Session(connected_pod.ref, backend) as session:
         patch.setattr(Inbound, "may_have_localhost_endpoints", False)
-        session.apply(spec)
+        session.apply_plan(without_record(session.compile(spec)))
     with Session(connected_pod.ref, backend) as session:
         assert not treats_traffic_differently(session, spec)
         assert session.apply(spec).changes.differences

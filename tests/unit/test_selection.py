@@ -99,7 +99,7 @@ def test_the_table_of_laws_names_their_tests():
     rows = re.findall(r"(?m)^\| (\d+) \|(.*)", (ROOT / "docs/development/architecture.md").read_text())
     listed = {(number, path) for number, row in rows for path in re.findall(r"`(tests/\S+)`", row)}
     assert listed == {(number, test.partition("::")[0]) for test, numbers in marked_tests() for number in numbers}
-    assert {number for number, _ in listed} == set("1234567")
+    assert {number for number, _ in listed} == set("12345678")
 
 
 def test_ci_runs_the_laws_the_regressions_and_what_the_security_page_cites():

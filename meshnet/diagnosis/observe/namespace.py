@@ -45,7 +45,7 @@ from meshnet.diagnosis.observe.seal_drops import read_seal_drops
 from meshnet.diagnosis.observe.stored_listeners import open_listeners
 from meshnet.diagnosis.observe.traffic import read_activity
 from meshnet.diagnosis.observe.wireguard import read_wireguard
-from meshnet.diagnosis.relay_sockets import is_relay_socket
+from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.diagnosis.snapshot import Attached, InterfaceInfo, Snapshot, Unseen, WireGuard
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.health.proxies import read_health

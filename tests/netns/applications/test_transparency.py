@@ -19,7 +19,7 @@ from tests.netns.rigging.pods import CLIENT, POD, REMOTE
 from tests.running import background, output_of
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.law(2), pytest.mark.needs("envoy", "nginx", "haproxy", "curl")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("envoy", "nginx", "haproxy", "curl")]
 
 WEB = (sys.executable, str(Path(__file__).with_name("web.py")))
 WEB_PORTS = (8080, 8081, 8082, 8083)
@@ -116,6 +116,7 @@ def long(*values):
     return pytest.param(*values, marks=pytest.mark.long)
 
 
+@pytest.mark.law(2)
 @pytest.mark.parametrize(
     ("proxy", "way"),
     [

@@ -5,7 +5,11 @@ import json
 import os
 import socket
 
+from unittest.mock import Mock
+
 import pytest
+
+from meshnet.core.kernel.netlink import proc_sockets
 
 import meshnet
 from meshnet.core.kernel.netlink.sockets import TRANSPORTS
@@ -107,6 +111,7 @@ def test_owner_outside_the_namespace(namespace, monkeypatch):
 @pytest.mark.parametrize("site", ["linkerd"], indirect=True)
 def test_unreadable_sockets_are_not_a_missing_proxy(site, monkeypatch):
     monkeypatch.setitem(TRANSPORTS, "udp", (253, 1))  # no diag module exists for this protocol
+    monkeypatch.setattr(proc_sockets, "dump", Mock(side_effect=PermissionError))
     diagnosis = meshnet.doctor(netns=site.name)
     assert "sockets" in [gap.kind for gap in diagnosis.unseen]
     assert not diagnosis.with_severity("error")
