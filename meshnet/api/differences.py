@@ -26,7 +26,7 @@ def describe_differences(update: Update) -> Changes:
         return describe_changes(session, changes)
     if changes.empty:
         return replace(describe_changes(session, changes), follows=True)
-    changes = session.preview(spec, RULES_ONLY)  # with the lines of the record
+    changes = session.preview(update.specs, RULES_ONLY)  # with the lines of the record
     if session.installed_plan().backends != (session.backend,):
         return describe_changes(session, changes)  # rules that are absent, or in another backend, are never in sync
     judgement = judge_and_report(session, spec)

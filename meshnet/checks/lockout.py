@@ -12,12 +12,12 @@ from meshnet.core.model.captures import Capture, CaptureList, Selector
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family, parse_address
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
+from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
-from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.proxy_listeners import NO_PROXY, listener_problem, may_match, serves
 from meshnet.host.proxy_listeners import proxy_problem as proxy_problem

@@ -21,6 +21,7 @@ from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.passed_rules import PassedRule, unchecked
 from meshnet.core.model.observed.pod_state import PodState
 from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
+from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.diagnosis.cgroups import Cgroups, with_stale_cgroups
 from meshnet.diagnosis.containers import ContainerHost
@@ -45,7 +46,6 @@ from meshnet.diagnosis.observe.seal_drops import read_seal_drops
 from meshnet.diagnosis.observe.stored_listeners import open_listeners
 from meshnet.diagnosis.observe.traffic import read_activity
 from meshnet.diagnosis.observe.wireguard import read_wireguard
-from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.diagnosis.snapshot import Attached, InterfaceInfo, Snapshot, Unseen, WireGuard
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.health.proxies import read_health

@@ -51,7 +51,9 @@ def find_bypass(rules: RuleSet, network: NetworkConfig) -> Bypass | None:
 
 def _may_divert(rule: Rule) -> bool:
     """Return whether a rule is another program's, and turns off tracking or changes where a packet goes."""
-    for target in () if rule.id else rule.target.parts():
+    if rule.id:
+        return False
+    for target in rule.target.parts():
         match target:
             case Track(notrack=True) | Translate(kind="DNAT" | "REDIRECT") | Tproxy():
                 return True

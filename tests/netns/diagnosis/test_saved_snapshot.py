@@ -4,14 +4,12 @@ import contextlib
 import json
 import os
 import socket
-
 from unittest.mock import Mock
 
 import pytest
 
-from meshnet.core.kernel.netlink import proc_sockets
-
 import meshnet
+from meshnet.core.kernel.netlink import proc_sockets
 from meshnet.core.kernel.netlink.sockets import TRANSPORTS
 from meshnet.core.model.cidr import parse_address
 from meshnet.core.model.value import replace

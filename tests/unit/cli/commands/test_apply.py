@@ -13,7 +13,7 @@ from meshnet.core.kernel.netns import CURRENT_NAMESPACE, namespace_ref
 from meshnet.core.model.errors import BusyError, NamespaceError, ToolError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.notice import Notice
-from meshnet.core.model.plan import ChangeSet, Receipt, Step
+from meshnet.core.model.plan import ChangeSet, Plan, Receipt, Step
 from meshnet.host.change_results import Changes, Difference
 from tests.unit.cli.invocation import HEAD, parse_json
 
@@ -74,6 +74,9 @@ class FakeSession:
         self.notices.append(Notice("skipped IPv6"))
         self.calls.append(f"changes {specs[0].name}")
         return self.change_set
+
+    def installed_plan(self):
+        return Plan()
 
     def removal_changes(self) -> ChangeSet:
         self.calls.append("removal")
