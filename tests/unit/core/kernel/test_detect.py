@@ -20,6 +20,12 @@ COMMIT
 """
 
 
+@pytest.fixture(autouse=True)
+def _as_root(monkeypatch):
+    """Who runs the tests must not decide whether the imitated legacy tables can be listed."""
+    monkeypatch.setattr(detect, "legacy_needs_root", lambda _: False)
+
+
 def family_state(nft=None, legacy=None, default="nft", family=4):
     """Build a FamilyState. Each variant is (managed, foreign) rule counts, a problem, or None if not installed."""
 
