@@ -18,7 +18,7 @@ import pytest
 from tests.combinations import is_law_or_regression, leave_out, settings, subjects
 from tests.seed import SEED
 
-PRODUCTS = ("command", "installer", "mode", "profile", "proxy", "sidecar", "verb")
+PRODUCTS = ("command", "installer", "kernel", "mode", "profile", "proxy", "sidecar", "verb")
 """These parameters choose what is under test, so none of their values can stand in for another."""
 SHARE_OF_EXAMPLES = 0.25
 """With all examples, CI would take several minutes longer."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from meshnet.core.compiler.overlap import check_overlaps
 from meshnet.core.compiler.pipeline import compile_specs
 from meshnet.core.kernel import debug
-from meshnet.core.kernel.netfilter import detect, ipsets, nft, nft_outline, packet_log
+from meshnet.core.kernel.netfilter import detect, ipsets, nft, nft_outline, nft_table, packet_log
 from meshnet.core.kernel.netlink import sender_routes
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE
 from meshnet.core.kernel.process.tasks import run_task
@@ -405,7 +405,7 @@ def _list_names(names: list[str]) -> str:
 
 def _can_use_nftables() -> bool:
     try:
-        return detect.has_nft() and bool(run_task(nft.begin_version_check))
+        return detect.has_nft() and not nft_table.is_missing() and bool(run_task(nft.begin_version_check))
     except MeshnetError as error:  # too old
         debug.log_discarded(error)
         return False

@@ -31,6 +31,7 @@ from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import BackendOption as BackendOption
 from meshnet.core.model.plan import ChangeSet, Plan, Receipt, ReusablePlan
 from meshnet.core.model.routing import is_early_demux_marker, protect_from_networkd
+from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler import requirements
 from meshnet.core.reconciler.apply import RULES_ONLY, Transaction, apply, differences_from, pending_changes
@@ -212,7 +213,8 @@ class Session:
             if requirements.ipv6_need(specs, facts) != "optional":
                 raise
             changes = self._apply_what_loads(specs, requirements.ipv4_only(facts), load)
-            reason = " ".join(error.lines())
+            tool_output = printable(error.detail.strip().partition("\n")[0], MAX_DISPLAY_LENGTH)
+            reason = "; ".join(filter(None, (*error.problems, tool_output)))
             self._skipped_ipv6(specs, f"no interface has a global IPv6 address, and the rules failed to load: {reason}")
         receipt = self._receipt(changes)
         # Each workaround leaves a notice. The next pod may not need it, and should hear of it if it does.

@@ -1,6 +1,8 @@
 """Stand-ins for what real nodes have: routed pod networks, kernels without a feature, and Calico's chains."""
 
+import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -26,51 +28,56 @@ ip netns exec pod sh -ec 'sysctl -qw net.ipv6.conf.eth0.accept_dad=0; ip link se
   ip addr add 10.97.0.2/32 dev eth0; ip addr add fd97::2/128 dev eth0 nodad
   ip route add 169.254.1.1 dev eth0; ip route add default via 169.254.1.1; ip route add default via fe80::1 dev eth0'
 """
-LIBRARY = r"""
-#define _GNU_SOURCE
-#include <dlfcn.h>
-#include <linux/netlink.h>
-#include <stdlib.h>
-#include <string.h>
-#include <sys/socket.h>
-
-static int lacks(const char *module) { return strstr(getenv("LACKS"), module) != NULL; }
-
-/* Makes each request for a lacking feature ask for one that no kernel has. */
-static void spoil(int fd, struct nlmsghdr *message, int length) {
-    int domain = 0, protocol = 0;
-    socklen_t size = sizeof domain;
-    getsockopt(fd, SOL_SOCKET, SO_DOMAIN, &domain, &size);
-    getsockopt(fd, SOL_SOCKET, SO_PROTOCOL, &protocol, &size);
-    for (; domain == AF_NETLINK && NLMSG_OK(message, length); message = NLMSG_NEXT(message, length)) {
-        unsigned char *body = NLMSG_DATA(message);
-        if (protocol == NETLINK_SOCK_DIAG && lacks(body[1] == 6 ? "tcp_diag" : "udp_diag")) body[1] = 250;
-        if (protocol != NETLINK_NETFILTER) continue;
-        if (message->nlmsg_type >> 8 == 8 && lacks("cttimeout")) message->nlmsg_type |= 0xf000;
-        if (message->nlmsg_type != (10 << 8 | 6)) continue;  /* NFT_MSG_NEWRULE */
-        int is_xt = memmem(body, NLMSG_PAYLOAD(message, 0), "match", 6) != NULL;
-        const char *names[][2] = {{is_xt ? "xt_socket" : "nft_socket", "socket"}, {"nft_fib", "fib"}};
-        for (int i = 0; i < 2; i++) {
-            char *name = memmem(body, NLMSG_PAYLOAD(message, 0), names[i][1], strlen(names[i][1]) + 1);
-            if (name && lacks(names[i][0])) name[0] = 'q';
-        }
-    }
-}
-
-ssize_t send(int fd, const void *data, size_t length, int flags) {
-    spoil(fd, (void *)data, length);
-    return ((typeof(send) *)dlsym(RTLD_NEXT, "send"))(fd, data, length, flags);
-}
-
-ssize_t sendmsg(int fd, const struct msghdr *header, int flags) {
-    for (size_t i = 0; i < header->msg_iovlen; i++) spoil(fd, header->msg_iov[i].iov_base, header->msg_iov[i].iov_len);
-    return ((typeof(sendmsg) *)dlsym(RTLD_NEXT, "sendmsg"))(fd, header, flags);
-}
-"""
 NO_MODULE_LIST = """
 if [ -e /proc/modules ]; then mount --bind /dev/null /proc/modules; fi
 if [ -d /lib/modules ]; then mount -t tmpfs tmpfs /lib/modules; fi
 """
+KERNELS = {
+    "Raspberry Pi 5": "udp_diag cttimeout legacy",
+    "Talos": "cttimeout legacy",
+    "Kata": "xt_socket tcp_diag udp_diag",
+    "minikube": "nf_tables ip6table_nat cttimeout tcp_diag udp_diag",
+    "Azure Linux, LinuxKit": "nft_socket nft_fib",
+    "Flatcar": "nft_socket nft_tproxy",
+    "COS": "nft_fib",
+}
+"""What each kernel lacks, according to its published configuration."""
+
+SERVED_POD = """
+ip netns add pod; ip link add cni0 up type veth peer name eth0 netns pod; ip addr add 10.97.0.1/24 dev cni0
+ip -n pod link set lo up; ip -n pod link set eth0 up; ip -n pod addr add 10.97.0.2/24 dev eth0
+ip -n pod route add default via 10.97.0.1
+pod() { ip netns exec pod "$@"; }
+cni() { CNI_COMMAND=$1 CNI_CONTAINERID=a CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 CNI_PATH=/run meshnet-cni <cni.json; }
+start() { mkfifo started; ip netns exec pod "$@" >started & read -r _ <started; rm started; }
+ask() { python -ISc "$CLIENT" "$@"; }
+echo "$NETWORK" >cni.json
+start python -ISc "$SERVER"
+"""
+SERVER = """
+import socket
+server = socket.create_server(("", 8080))
+print("ready", flush=True)
+while True:
+    sock, (address, _) = server.accept()
+    sock.send(address.encode())
+    sock.close()
+"""
+CLIENT = """
+import socket, sys
+sock = socket.create_connection(("10.97.0.2", int(sys.argv[1])), 20)
+sock.send("".join(f"{line}\\r\\n" for line in sys.argv[2:]).encode())
+print("seen:", sock.recv(99).decode())
+"""
+NETWORK = {
+    "cniVersion": "1.0.0",
+    "name": "pods",
+    "type": "meshnet-cni",
+    "stateDir": "/run/state",
+    "logFile": "/run/log",
+    "interception": {},
+    "prevResult": {"interfaces": [{"name": "eth0"}], "ips": [{"address": "10.97.0.2/24", "interface": 0}]},
+}
 
 
 def shell(script, **variables):
@@ -85,7 +92,8 @@ def shell(script, **variables):
 @pytest.fixture(scope="module")
 def library(tmp_path_factory):
     path = tmp_path_factory.mktemp("kernel") / "lacks.so"
-    run_command(("gcc", "-shared", "-fPIC", "-o", path, "-xc", "-", "-ldl"), input=LIBRARY, check=True)
+    source = Path(__file__).with_name("lacking_kernel.c")
+    run_command(("gcc", "-shared", "-fPIC", "-o", path, source, "-ldl"), check=True)
     return str(path)
 
 
@@ -124,6 +132,27 @@ def test_a_missing_module_costs_only_what_needs_it(library, lacks, options, expe
     """
     output = shell(script, LACKS=lacks)
     assert expected in output and "--backend" not in output
+
+
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_each_command_works_on_a_kernel_that_lacks_something(library, kernel):
+    script = f"""{NO_MODULE_LIST}{SERVED_POD}
+    export LD_PRELOAD={library}
+    start meshnet unwrap --listen 10.97.0.2:2525 --to 127.0.0.1:8080 --trust 10.97.0.1
+    ask 2525 'PROXY TCP4 203.0.113.7 10.97.0.2 40000 25'
+    kill $!; wait $!
+    cni ADD; cni CHECK; pod meshnet remove
+    pod meshnet apply spec.yaml; pod meshnet remove
+    pod meshnet-init --spec spec.yaml
+    start meshnet sidecar spec.yaml
+    ask 8080
+    pod meshnet status --strict
+    pod meshnet doctor --strict
+    pod meshnet verify spec.yaml --connect 8080
+    """
+    output = shell(script, LACKS=KERNELS[kernel], SERVER=SERVER, CLIENT=CLIENT, NETWORK=json.dumps(NETWORK))
+    assert re.findall("seen: (.*)", output) == ["203.0.113.7", "10.97.0.1"]
+    assert "proxied :15006" in output and "next:" not in output
 
 
 def test_without_sock_diag_the_same_sockets_are_found(library):

@@ -116,6 +116,16 @@ def has_tables() -> bool:
     return bool(_list_tables(0))
 
 
+def is_missing() -> bool:
+    """Return whether the kernel says that it has no nf_tables, as minikube's does."""
+    try:
+        with Netlink(NETFILTER, "nft tables") as netlink:
+            netlink.dump(GET_TABLE, nfgenmsg(INET))
+    except OSError as error:
+        return error.errno in UNSUPPORTED_ERRNOS
+    return False
+
+
 def batch(*messages: bytes) -> bytes:
     """Wrap messages in a batch, which the kernel applies as one transaction."""
     header = nfgenmsg(family=0, resource=SUBSYSTEM)
