@@ -42,6 +42,7 @@ LIVENESS_PROBE = {
 ENVOY_START_SECONDS = 45
 """Without a hook or a start-up probe, the liveness probe would kill an Envoy that starts slowly on a busy node."""
 STARTUP_PROBE = {"tcpSocket": {"port": READY_PORT}, "periodSeconds": 1, "failureThreshold": 120}
+"""For a proxy that stands for the pod's rules. A hook isn't enough: the kubelet can go on although it has failed."""
 RULES_PROBE = {"httpGet": {"path": READY_PATH, "port": READY_PORT}, "timeoutSeconds": 5}
 WAIT_SCRIPT = f"""\
 import os, socket, sys, time
@@ -128,7 +129,7 @@ def build_additions(
             containers.append(init)
         else:
             containers.insert(0, init)
-    elif envoy:
+    else:
         proxy["startupProbe"] = STARTUP_PROBE
     if check_port is not None:
         _require_rules(proxy)
@@ -148,8 +149,7 @@ def require_no_lookups(spec: Spec) -> None:
 
 def _require_rules(proxy: Object) -> None:
     """Keep the pod from starting, and later from being ready, while its rules are missing."""
-    if "startupProbe" in proxy:
-        proxy["startupProbe"] = RULES_PROBE | {"periodSeconds": 1, "failureThreshold": 120}
+    proxy["startupProbe"] = RULES_PROBE | {"periodSeconds": 1, "failureThreshold": 120}
     proxy["readinessProbe"] = RULES_PROBE | {"periodSeconds": 2, "failureThreshold": 2}
     proxy["terminationMessagePolicy"] = "FallbackToLogsOnError"  # `kubectl describe` then shows the reason
 
@@ -165,7 +165,8 @@ def _merged(proxy: Object, init: Object) -> Object:
     """Return the proxy's container with what loading the rules needs. The proxy drops it before it listens."""
     added = (name for container in (init, proxy) for name in container["securityContext"]["capabilities"]["add"])
     security = proxy["securityContext"] | {"capabilities": {"drop": ["ALL"], "add": list(dict.fromkeys(added))}}
-    return proxy | {"securityContext": security} | {key: init[key] for key in ("volumeMounts", "env") if key in init}
+    from_init = {key: init[key] for key in ("volumeMounts", "env") if key in init}
+    return proxy | {"securityContext": security, "startupProbe": STARTUP_PROBE} | from_init
 
 
 def _proxy_ports(spec: Spec) -> tuple[int, ...]:

@@ -13,6 +13,7 @@ KIND = "waits-for-rules"
 FIX = (
     "make sure that the CNI plugin's agent is ready on the pod's node: "
     f"kubectl get pods -A -o wide -l app.kubernetes.io/name={NAME}. "
+    "If there is none, install it with meshnet cni manifests. "
     "By default, it writes the rules within a minute. If the pod still waits then, delete it"
 )
 

@@ -106,6 +106,12 @@ def test_a_proxy_that_is_still_starting_is_not_probed_for_liveness(inject, flags
     assert "lifecycle" in proxy or "startupProbe" in proxy or proxy["livenessProbe"]["initialDelaySeconds"] >= 30
 
 
+@pytest.mark.parametrize("flags", ["", "--cni", "--envoy=e --cni"])
+def test_a_startup_probe_holds_the_application_back_if_no_init_container_does(inject, flags):
+    containers = added(inject(app(), "--image=m", *flags.split()))
+    assert list(containers) == ["meshnet-proxy"] and "startupProbe" in containers["meshnet-proxy"]
+
+
 def test_envoy_does_not_expect_a_header_from_its_own_probe(inject):
     spec = spec_of(inject(app(), "--image=m", "--envoy=e", *BALANCER, spec="inbound: {excludePorts: [22]}"))
     assert [ports.first for ports in spec.inbound.exclude_ports] == [22, 15021]
