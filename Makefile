@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-docs test-load test-leaks test-fresh test-run test-cluster test-istio test-hosts test-containers test-partners test-kernels lint docs site bench bench-datapath bench-lists bench-names bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean test-package binary deb
+.PHONY: setup demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-docs test-load test-leaks test-fresh test-run test-cluster test-networks test-istio test-hosts test-containers test-partners test-kernels lint docs site bench bench-datapath bench-lists bench-names bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean test-package binary deb
 
 # Install at once what test, test-slow and lint need, which includes a dozen servers and a browser.
 setup:
@@ -82,6 +82,10 @@ test-run: setup-fresh
 test-cluster: setup-cluster
 	$(PYTHON) -m pip install --quiet "ruamel.yaml>=0.18"  # for the inject of 0.2.0
 	$(PYTHON) tests/systems/cluster_run.py $(CLUSTER)
+
+# The main checks of the plugin and inject with Calico, Flannel or CRI-O, which you supply; NETWORKS=--help says how.
+test-networks: setup-cluster
+	$(PYTHON) tests/systems/networks_run.py $(NETWORKS)
 
 # The manual's Istio recipes in a real mesh on that cluster. You supply Istio's programs; ISTIO=--help lists them.
 test-istio: setup-cluster

@@ -57,7 +57,7 @@ REDUCED = {
 LANES = (
     ("test-kernels", "test-containers"),  # a guest uses one core
     ("test-package", "test-hosts", "test-run", "test-fresh"),  # these share dist and the cache of systems
-    ("test-slow", "test-docs", "test-long", "test-load", "test-leaks", "test-cluster", "test-istio"),
+    ("test-slow", "test-docs", "test-long", "test-load", "test-leaks", "test-cluster", "test-networks", "test-istio"),
 )
 """The lanes run side by side. Other tests run alone before them, and the benchmarks after them."""
 

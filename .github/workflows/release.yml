@@ -32,8 +32,8 @@ jobs:
           path: build/release-check
           key: release-check-${{ github.sha }}-
           restore-keys: release-check-${{ github.sha }}-
-      # test-cluster and test-istio need cgroup v1, which these runners lack, and test-partners needs its programs.
-      - run: make release-check RELEASE='--skip test-cluster test-istio test-partners' >>"$GITHUB_STEP_SUMMARY"
+      # The three cluster targets need cgroup v1, which these runners lack, and test-partners needs its programs.
+      - run: make release-check RELEASE='--skip test-cluster test-networks test-istio test-partners' >>"$GITHUB_STEP_SUMMARY"
         timeout-minutes: 225
       - uses: actions/cache/save@v4
         if: always()

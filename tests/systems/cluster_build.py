@@ -27,7 +27,11 @@ CONDA_PACKAGES = ("kubernetes-server=1.34", "kubernetes-client=1.34", "kubernete
 COMPONENTS = ("kubectl", "kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy")
 NODE_PACKAGES = (
     "containerd,runc,containernetworking-plugins,etcd-server,catatonit,iptables,nftables,iproute2,conntrack,procps,curl"
+    ",ipset,crun,conmon,skopeo,jq"  # for Calico and CRI-O
 )
+NEXT_DEBIAN = "forky"
+NEXT_PACKAGES = ("containerd", "containernetworking-plugins")
+"""node2 gets these from the next release of Debian, so that the cluster has both containerd 1 and containerd 2."""
 HOST_TOOLS = ("debootstrap", "podman", "openssl")
 
 PAUSE = "localhost/pause:1"
@@ -53,18 +57,48 @@ def build_machines() -> None:
         verb = "install" if CONDA_BIN.exists() else "create"
         run("micromamba", verb, "-qy", "-p", CONDA_BIN.parent, "-c", "conda-forge", *CONDA_PACKAGES)
     root = CACHE / "root"
-    if not root.exists():
-        staging_dir = debootstrap("root.new", NODE_PACKAGES)
-        for name in ("etc/cni/net.d", "share", "old", "proc2"):
-            (staging_dir / name).mkdir(parents=True, exist_ok=True)
-        for component in COMPONENTS:
-            shutil.copy(CONDA_BIN / component, staging_dir / "usr/local/bin")
-        shutil.copytree(staging_dir / "usr/lib/cni", staging_dir / "opt/cni/bin")
-        (staging_dir / "etc/resolv.conf").write_text("")
-        staging_dir.rename(root)
+    stamp = root / "packages"
+    if not stamp.exists() or stamp.read_text() != NODE_PACKAGES:
+        build_root(root)
+        stamp.write_text(NODE_PACKAGES)
     if not archive_path(PAUSE).exists():
         recipe = 'FROM scratch\nCOPY catatonit /\nENTRYPOINT ["/catatonit", "-P"]'
         build_image(PAUSE, recipe, root / "usr/bin/catatonit")
+
+
+def build_root(root: Path) -> None:
+    """Build the file system that all machines start from."""
+    shutil.rmtree(root, ignore_errors=True)
+    debootstrap(root.name, NODE_PACKAGES)
+    for name in ("etc/cni/net.d", "share", "old", "proc2"):
+        (root / name).mkdir(parents=True, exist_ok=True)
+    for component in COMPONENTS:
+        shutil.copy(CONDA_BIN / component, root / "usr/local/bin")
+    shutil.copytree(root / "usr/lib/cni", root / "opt/cni/bin")
+    (root / "etc/resolv.conf").write_text("")
+    unpack_next_packages(root, root / "opt/next")
+
+
+def unpack_next_packages(root: Path, target: Path) -> None:
+    """Download NEXT_PACKAGES with lists of their own, which ``root`` has the keys for, and unpack them."""
+    print_progress(f"download containerd 2 from {NEXT_DEBIAN}")
+    mirror = debian_mirror() or "http://deb.debian.org/debian"
+    keyring = root / "usr/share/keyrings/debian-archive-keyring.gpg"
+    with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+        Path(folder, "lists/partial").mkdir(parents=True)
+        Path(folder, "sources.list").write_text(f"deb [signed-by={keyring}] {mirror} {NEXT_DEBIAN} main\n")
+        settings = {
+            "Dir::Etc::SourceList": f"{folder}/sources.list",
+            "Dir::Etc::SourceParts": os.devnull,
+            "Dir::State::Lists": f"{folder}/lists",
+            "Dir::State::Status": os.devnull,
+            "Dir::Cache": folder,
+        }
+        apt = ("env", "-C", folder, "apt-get", *(f"-o{name}={value}" for name, value in settings.items()))
+        run(*apt, "update")
+        run(*apt, "download", *NEXT_PACKAGES)
+        for package in Path(folder).glob("*.deb"):
+            run("dpkg-deb", "-x", package, target)
 
 
 def build_meshnet_image(name: str = MESHNET, *options: str) -> None:
@@ -102,6 +136,15 @@ def build_image(name: str, recipe: str, *files: Path) -> None:
     save(name)
 
 
+def build_if_changed(name: str, recipe: str, paths: list[Path]) -> None:
+    """Build an image of the caller's programs, unless it was built from the same ones."""
+    inputs = repr([recipe, *((str(path), path.stat().st_size, path.stat().st_mtime) for path in paths)])
+    stamp = archive_path(name).with_suffix(".inputs")
+    if not stamp.exists() or stamp.read_text() != inputs:
+        build_image(name, recipe, *paths)
+        stamp.write_text(inputs)
+
+
 def save(image: str) -> None:
     """Write the image's archive, unless it is up to date."""
     archive = archive_path(image)
@@ -127,10 +170,15 @@ def debootstrap(name: str, packages: str) -> Path:
     print_progress(f"debootstrap {name}")
     root = CACHE / name
     shutil.rmtree(root, ignore_errors=True)
-    mirror = [source.split()[1] for source in apt_sources("trixie")[:1]]
+    mirror = filter(None, [debian_mirror()])
     run("unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={packages}", "trixie", root, *mirror)
     shutil.rmtree(root / "var/cache/apt/archives")
     return root
+
+
+def debian_mirror() -> str:
+    """Return the mirror that the host uses, or "" if the host isn't Debian."""
+    return next((source.split()[1] for source in apt_sources("trixie")), "")
 
 
 def run(*argv: str | Path) -> None:

@@ -1,12 +1,12 @@
-"""Starts, stops and controls the test cluster: Kubernetes 1.34 with two nodes, and without DNS, IPv6 or a registry.
+"""Starts, stops and controls the test cluster: Kubernetes 1.34 with two dual-stack nodes, and no DNS or registry.
 
-| Machine | Address    | Pods          |
-| control | 10.77.0.1  |               | the API server, and a client outside the nodes
-| node1   | 10.77.0.11 | 10.244.1.0/24 |
-| node2   | 10.77.0.12 | 10.244.2.0/24 |
+| Machine | Addresses            | Pods                           | Runtime        |
+| control | 10.77.0.1, fd77::1   |                                |                | the API server, and a client
+| node1   | 10.77.0.11, fd77::11 | 10.244.1.0/24, fd44:0:0:1::/64 | containerd 1.7 |
+| node2   | 10.77.0.12, fd77::12 | 10.244.2.0/24, fd44:0:0:2::/64 | containerd 2   |
 
-Services are in 10.96.0.0/16. Pods are on a bridge, and are routed between nodes without NAT. Privileged pods share the
-host's kernel, so the cluster is not a security boundary.
+Services are in 10.96.0.0/16 and fd96::/112. Pods are on a bridge, and are routed between nodes without NAT. A ``Setup``
+can choose another network or runtime. Privileged pods share the host's kernel, so the cluster is no security boundary.
 """
 
 from __future__ import annotations
@@ -21,16 +21,28 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from cluster_build import CACHE, CHECKOUT, CONDA_BIN, FILES, SHARE, archive_path
 
 NODES = {"node1": "10.77.0.11", "node2": "10.77.0.12"}
+NODES_IPV6 = {"node1": "fd77::11", "node2": "fd77::12"}
+POD_CIDRS = {"node1": ("10.244.1.0/24", "fd44:0:0:1::/64"), "node2": ("10.244.2.0/24", "fd44:0:0:2::/64")}
 CONTROL_ADDRESS = "10.77.0.1"
+CONTROL_IPV6 = "fd77::1"
 PROXY_MODES = ("iptables", "nftables")
 MACHINES = str(FILES / "machines.sh")
 TIMEOUT_SECONDS = 300
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The pods' network, and the runtime of each node."""
+
+    network: str = "bridge"
+    runtimes: tuple[str, str] = ("containerd", "containerd2")
 
 
 class ApiRequestError(Exception):
@@ -75,8 +87,25 @@ class Cluster:
     def is_up(self) -> bool:
         return self._run((MACHINES, "pid", "control"), check=False).returncode == 0
 
-    def up(self, proxy_mode: str = PROXY_MODES[0]) -> None:
-        self._run((MACHINES, "up", proxy_mode), timeout=3 * TIMEOUT_SECONDS)
+    def up(self, setup: Setup, proxy_mode: str = PROXY_MODES[0]) -> None:
+        """Start the machines. With any network but the bridge, the nodes aren't ready until that is installed."""
+        variables = (f"NETWORK={setup.network}", f"RUNTIMES={' '.join(setup.runtimes)}")
+        self._run(("env", *variables, MACHINES, "up", proxy_mode), timeout=3 * TIMEOUT_SECONDS)
+
+    def network(self) -> str:
+        return (CACHE / "run/network").read_text().strip()
+
+    def reboot(self, node: str) -> None:
+        """Cut a node's power and start it again. It keeps its disk, and loses /run, its rules and its processes."""
+        self._run((MACHINES, "reboot", node))
+
+    def run_provider(self, node: str) -> None:
+        """Start the node's /etc/provider, as each boot does."""
+        self._run((MACHINES, "provider", node))
+
+    def signal(self, node: str, container_id: str, name: str) -> None:
+        """Send a signal to a container, which is named as in a pod's status."""
+        self.on(node, "runtime", "signal", container_id.rpartition("/")[2], name)
 
     def down(self) -> None:
         self._run((MACHINES, "down"))
@@ -96,12 +125,12 @@ class Cluster:
             with exclusive(archive.name):
                 if not stamp.exists() or stamp.stat().st_mtime < archive.stat().st_mtime:
                     for node in NODES:
-                        self.on(node, "ctr", "-n", "k8s.io", "images", "import", f"/share/{archive.name}")
+                        self.on(node, "runtime", "load", f"/share/{archive.name}", image)
                     stamp.touch()
 
     def unload(self, image: str) -> None:
         for node in NODES:
-            self.on(node, "ctr", "-n", "k8s.io", "images", "rm", image)
+            self.on(node, "runtime", "unload", image)
         (CACHE / "run" / archive_path(image).name).unlink(missing_ok=True)
 
     def on(self, machine: str, *argv: str, stdin: str = "", check: bool = True) -> str:

@@ -52,6 +52,11 @@ class Plugin:
         ]
 
 
+def pytest_addoption(parser):
+    parser.addoption("--restarts", type=int, default=2, help="how often the network's provider restarts")
+    parser.addoption("--reboots", type=int, default=1, help="how often the nodes reboot")
+
+
 @pytest.fixture(scope="session")
 def cluster():
     """The running cluster. Its nodes have the images PAUSE and MESHNET."""

@@ -16,46 +16,76 @@ The image is localhost/meshnet:1, or has the tag $MESHNET_CLUSTER_TAG. Everythin
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import signal
+import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import pytest
 from cluster_build import FILES, MESHNET, PAUSE, build_machines, build_meshnet_image, print_progress
-from cluster_control import MACHINES, PROXY_MODES, Cluster
+from cluster_control import MACHINES, PROXY_MODES, TIMEOUT_SECONDS, Cluster, Setup
 from cluster_patch import patch_meshnet_image
+from cluster_providers import PROVIDERS
 
 LANES = ("-p", "cluster_lanes", "-n", "3", "--dist", "loadgroup")
+ALONE = ("provider",)
+"""These checks reboot the nodes, so they run after all others."""
+
+NO_CHECK_SELECTED = 5
 
 
-def start(cluster: Cluster, proxy_mode: str = PROXY_MODES[0]) -> None:
+def start(cluster: Cluster, setup: Setup, proxy_mode: str = PROXY_MODES[0]) -> None:
     build_machines()
     build_meshnet_image()
-    print_progress("start the cluster")
-    cluster.up(proxy_mode)
+    print_progress(f"start the cluster with {setup.network}, {' and '.join(setup.runtimes)}")
+    cluster.up(setup, proxy_mode)
     cluster.load(PAUSE, MESHNET)
+    PROVIDERS[setup.network](cluster).install()
+    cluster.kubectl("wait", "--for=condition=Ready", "nodes", "--all", f"--timeout={TIMEOUT_SECONDS}s")
 
 
-def run_checks(cluster: Cluster, arguments: list[str], folder: Path = FILES, plugins: Sequence[str] = LANES) -> int:
-    """Run the checks in a folder. ``plugins`` are pytest's options for what they need besides the cluster."""
-    modules = {path.stem.removeprefix("check_"): str(path) for path in sorted(folder.glob("check_*.py"))}
-    names = list(itertools.takewhile(lambda argument: not argument.startswith("-"), arguments))
-    if unknown := [name for name in names if name not in modules]:
-        sys.exit(f"cluster: no check named {unknown[0]}: use one of {', '.join(modules)}")
-    options = ["--noconftest", "-p", "cluster_fixtures", "-o", "python_files=check_*.py", "-vv", "--tb=short"]
-    options += ["--timeout", "3600", *plugins]
-    options += [*(modules[name] for name in names or modules), *arguments[len(names) :]]
+@contextlib.contextmanager
+def running(cluster: Cluster, setup: Setup) -> Iterator[None]:
+    """Start the cluster and stop it afterwards, unless it is up already."""
     if cluster.is_up():
-        return pytest.main(options)
+        yield
+        return
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the cluster is stopped
     try:
-        start(cluster)
-        return pytest.main(options)
+        start(cluster, setup)
+        yield
     finally:
         cluster.down()
+
+
+def checks_in(folder: Path) -> dict[str, Path]:
+    return {path.stem.removeprefix("check_"): path for path in sorted(folder.glob("check_*.py"))}
+
+
+def select(checks: dict[str, Path], arguments: list[str]) -> tuple[dict[str, Path], list[str]]:
+    """Split a command line into the checks that it names, by default all, and pytest's options."""
+    names = list(itertools.takewhile(lambda argument: not argument.startswith("-"), arguments))
+    if unknown := [name for name in names if name not in checks]:
+        sys.exit(f"cluster: no check named {unknown[0]}: use one of {', '.join(checks)}")
+    return {name: checks[name] for name in names or checks}, arguments[len(names) :]
+
+
+def run_checks(checks: dict[str, Path], options: list[str], plugins: Sequence[str] = LANES) -> int:
+    """Run checks on the running cluster. ``plugins`` are pytest's options for those that can share it."""
+    pytest = [sys.executable, "-m", "pytest", "--noconftest", "-p", "cluster_fixtures", "-o", "python_files=check_*.py"]
+    pytest += ["-vv", "--tb=short", "--timeout", "3600"]
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).resolve().parent)}
+    shared = [path for name, path in checks.items() if name not in ALONE]
+    alone = [path for name, path in checks.items() if name in ALONE]
+    codes = {
+        subprocess.run([*pytest, *own_options, *paths, *options], env=environment, check=False).returncode
+        for paths, own_options in ((shared, plugins), (alone, ()))
+        if paths
+    }
+    return max(codes - {NO_CHECK_SELECTED}, default=NO_CHECK_SELECTED)
 
 
 def main() -> int:
@@ -64,7 +94,7 @@ def main() -> int:
         case ["-h" | "--help"]:
             print(__doc__)
         case ["up", *mode] if mode in ([], *([name] for name in PROXY_MODES)):
-            start(cluster, *mode)
+            start(cluster, Setup(), *mode)
         case ["image" | "patch" as verb]:
             build_machines()
             (build_meshnet_image if verb == "image" else patch_meshnet_image)()
@@ -78,7 +108,9 @@ def main() -> int:
         case ["down"]:
             cluster.down()
         case arguments:
-            return run_checks(cluster, arguments)
+            checks, options = select(checks_in(FILES), arguments)
+            with running(cluster, Setup()):
+                return run_checks(checks, options)
     return 0
 
 

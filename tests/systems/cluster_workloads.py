@@ -17,12 +17,13 @@ HIDING_SPEC = {"inbound": {"mode": "redirect", "originalSource": False, "exclude
 SERVER = f"""
 import signal, socket, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-server = socket.create_server((sys.argv[1], {PORT}))
+options = dict(family=socket.AF_INET6, dualstack_ipv6=True) if sys.argv[1] == "::" else dict()
+server = socket.create_server((sys.argv[1], {PORT}), **options)
 while True:
-    sock, (address, _) = server.accept()
+    sock, (address, *_) = server.accept()
     with sock:
         try:
-            sock.sendall(address.encode())
+            sock.sendall(address.removeprefix("::ffff:").encode())
         except OSError:
             pass
 """
@@ -90,6 +91,10 @@ class Workloads:
 
     def address(self, app):
         return self.pods(app)[0]["status"]["podIP"]
+
+    def addresses(self, app):
+        """Return the IPv4 and the IPv6 address of the application's first pod."""
+        return [entry["ip"] for entry in self.pods(app)[0]["status"]["podIPs"]]
 
     def metrics(self, app, **labels):
         """Return the sum of each of the proxy's metrics, over the samples with these labels."""

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from cluster_build import ENVOY, archive_path, build_envoy_image, build_image
+from cluster_build import ENVOY, build_envoy_image, build_if_changed
 
 ISTIO = Path(os.environ.get("MESHNET_ISTIO", "")).absolute()
 CHARTS = ISTIO / "charts"
@@ -47,11 +47,3 @@ def build_istio_images():
 def build_multus_image():
     build_envoy_image()
     build_if_changed(MULTUS_IMAGE, f"FROM {ENVOY}\nCOPY . /usr/src/multus-cni/bin/", MULTUS_PROGRAMS)
-
-
-def build_if_changed(name, recipe, paths):
-    inputs = repr([recipe, *((str(path), path.stat().st_size, path.stat().st_mtime) for path in paths)])
-    stamp = archive_path(name).with_suffix(".inputs")
-    if not stamp.exists() or stamp.read_text() != inputs:
-        build_image(name, recipe, *paths)
-        stamp.write_text(inputs)

@@ -20,8 +20,8 @@ import os
 import sys
 from pathlib import Path
 
-from cluster_control import Cluster
-from cluster_run import run_checks
+from cluster_control import Cluster, Setup
+from cluster_run import checks_in, run_checks, running, select
 from istio_images import ISTIO_FILES, MULTUS_FILES
 
 CHECKS = Path(__file__).with_name("istio")
@@ -38,11 +38,13 @@ def main(arguments):
         if problem := find_problem(variable, paths):
             print(f"istio: {problem}\n\n{__doc__}", file=sys.stderr)
             return 4
-    options = ["-p", "istio_fixtures"]
+    plugins = ["-p", "istio_fixtures"]
     if "MESHNET_MULTUS" not in required:
         print("istio: MESHNET_MULTUS is not set, so Multus is not checked", file=sys.stderr)
-        options += ["--deselect", "tests/systems/istio/check_multus.py"]
-    return run_checks(Cluster(), arguments, CHECKS, options)
+        plugins += ["--deselect", "tests/systems/istio/check_multus.py"]
+    checks, options = select(checks_in(CHECKS), arguments)
+    with running(Cluster(), Setup()):
+        return run_checks(checks, options, plugins)
 
 
 def find_problem(variable, paths):

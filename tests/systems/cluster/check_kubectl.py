@@ -38,7 +38,7 @@ def broken_deployments(workloads):
     no_proxy = workloads.inject(deployment("no-proxy", "node1"))
     proxy = no_proxy["spec"]["template"]["spec"]["initContainers"][0]
     proxy["command"] = ["sh", "-c", "trap exit TERM; meshnet apply /etc/meshnet/spec.json; sleep infinity & wait"]
-    del proxy["lifecycle"], proxy["livenessProbe"]
+    del proxy["lifecycle"], proxy["livenessProbe"], proxy["startupProbe"]
     firewall = workloads.inject(deployment("firewall", "node2"))
     containers = firewall["spec"]["template"]["spec"]["initContainers"]
     rule = ["iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(PORT), "-j", "DROP"]

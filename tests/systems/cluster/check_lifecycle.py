@@ -40,7 +40,7 @@ def kill_agent(cluster, plugin):
 
     wait_until(lambda: "running" in status()["state"], "the agent isn't running")
     killed = status()["containerID"]
-    cluster.on("node1", "ctr", "-n", "k8s.io", "tasks", "kill", "-s", "SIGKILL", killed.removeprefix("containerd://"))
+    cluster.signal("node1", killed, "SIGKILL")
     wait_until(lambda: status()["containerID"] != killed or "running" not in status()["state"], "it wasn't killed")
 
 

@@ -102,8 +102,7 @@ def test_a_quota_and_a_limit_range_admit_the_pod(workloads):
 
 def test_a_stopped_proxy_is_restarted(workloads, proxy):
     workloads.apply(workloads.inject(deployment("web", "node1"), *proxy))
-    container = proxy_status(workloads, "web")["containerID"].removeprefix("containerd://")
-    workloads.cluster.on("node1", "ctr", "-n", "k8s.io", "tasks", "kill", "-s", "SIGSTOP", container)
+    workloads.cluster.signal("node1", proxy_status(workloads, "web")["containerID"], "SIGSTOP")
     wait_until(lambda: proxy_status(workloads, "web")["restartCount"], "the proxy wasn't restarted")
     assert "failed liveness probe" in workloads.kubectl("get", "events")
     assert workloads.seen(workloads.address("web")) == CONTROL_ADDRESS
