@@ -9,6 +9,7 @@ from meshnet.core.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.core.model.errors import PermissionMissing, UsageError
 from meshnet.diagnosis.packet import DEFAULT_CLIENT
 from meshnet.kube.objects import Object, text_at
+from meshnet.kube.plugin.endpoints import family_of
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.pods import Pod, to_pod
 
@@ -27,18 +28,22 @@ class Client:
     is_host_network: bool = False
 
 
-def list_running_pods(kubectl: Kubectl, namespace: str, selector: str) -> list[Object]:
-    """Return the pods that match a field selector: of all namespaces if that is allowed, or else of this one."""
-    selector += ",status.phase=Running"
+def list_running_pods(kubectl: Kubectl, namespace: str, *conditions: str) -> list[Object]:
+    """Return the pods that match the field selectors: of all namespaces if that is allowed, or else of this one."""
+    selector = ",".join((*conditions, "status.phase=Running"))
     try:
         return list(kubectl.list("pods", fieldSelector=selector))
     except PermissionMissing:
         return list(kubectl.list("pods", namespace, fieldSelector=selector))
 
 
-def find_pod(kubectl: Kubectl, namespace: str, address: str) -> Pod | None:
-    """Return the pod that has this address to itself. The API finds only a pod's first address."""
-    pods = (to_pod(manifest, {}) for manifest in list_running_pods(kubectl, namespace, f"status.podIP={address}"))
+def find_pod(kubectl: Kubectl, namespace: str, address: str, nodes: dict[str, Object]) -> Pod | None:
+    """Return the pod that has this address to itself."""
+    # The API selects only by a pod's first address, which is in the family of its node's first address.
+    first_addresses = (own for node in nodes.values() for own in node["addresses"][:1])
+    is_first = all(family_of(own) == family_of(address) for own in first_addresses)
+    conditions = [f"status.podIP={address}"] if is_first else []
+    pods = (to_pod(manifest, {}) for manifest in list_running_pods(kubectl, namespace, *conditions))
     return next((pod for pod in pods if address in pod.addresses and not pod.is_host_network), None)
 
 
@@ -63,7 +68,7 @@ def named_clients(kubectl: Kubectl, namespace: str, client: str, nodes: dict[str
 def _client_at(kubectl: Kubectl, namespace: str, address: str, nodes: dict[str, Object]) -> Client:
     if node := find_node(nodes, address):
         return Client(node, address, node, is_host_network=True)
-    if pod := find_pod(kubectl, namespace, address):
+    if pod := find_pod(kubectl, namespace, address, nodes):
         return _from_pod(pod, address)
     for name, details in nodes.items():
         if any(parse_cidr(cidr).contains(*parse_address(address)) for cidr in details["pod_cidrs"]):

@@ -190,7 +190,7 @@ def _locate_endpoints(service: Service, kubectl: Kubectl, namespace: str, nodes:
     for index, endpoint in enumerate(service.endpoints[: MAX_NODES * MAX_PODS_PER_NODE]):
         if node := find_node(nodes, endpoint.address):
             service.endpoints[index] = replace(endpoint, node=node)
-        elif pod := find_pod(kubectl, namespace, endpoint.address):
+        elif pod := find_pod(kubectl, namespace, endpoint.address, nodes):
             service.endpoints[index] = replace(endpoint, node=pod.node, pod=pod.name)
 
 

@@ -238,8 +238,8 @@ class Routing:
         """Return the best source address for reaching ``destination`` via an interface, or None if there is none.
 
         IPv4 prefers an address in the next hop's subnet (inet_select_addr). IPv6 prefers the same scope, then the
-        longest common prefix (ipv6_dev_get_saddr). If the interface is ``lo`` or has no address, the addresses of the
-        other interfaces are used.
+        interface's own addresses, then the longest common prefix (ipv6_dev_get_saddr). If the interface is ``lo`` or
+        has no address, the addresses of the other interfaces are used.
         """
         if self.family == 6 and self.is_local(destination):
             return destination
@@ -248,12 +248,12 @@ class Routing:
         if self.family == 6:
             is_link_local = LINK_LOCAL6.contains(6, destination)
 
-            def distance(candidate: Address) -> tuple[bool, int]:
+            def distance(candidate: Address) -> tuple[bool, bool, int]:
                 scope_differs = LINK_LOCAL6.contains(6, candidate.number) != is_link_local
                 bits_after_common_prefix = (candidate.number ^ destination).bit_length()
-                return scope_differs, bits_after_common_prefix
+                return scope_differs, candidate not in on_interface, bits_after_common_prefix
 
-            ranked = sorted(on_interface or all_addresses, key=distance)
+            ranked = sorted(on_interface if on_interface and is_link_local else all_addresses, key=distance)
         else:
             same_subnet = [
                 candidate

@@ -87,6 +87,8 @@ class SimulatedCluster:
             items = [one for one in map(self._job_pod, self.jobs) if one["status"] is not None]
         elif "spec.nodeName" in query.get("fieldSelector", ""):
             items = [one for one in items if f"={one['spec']['nodeName']}," in query["fieldSelector"]]
+        elif query.get("fieldSelector", "").startswith("status.podIP="):  # it matches only the first address
+            items = [one for one in items if f"={one['status']['podIPs'][0]['ip']}," in query["fieldSelector"]]
         start = int(query.get("continue", 0))
         end = start + int(query.get("limit", 0))
         return {"items": items[start:end], "metadata": {"continue": str(end) if end < len(items) else ""}}

@@ -78,3 +78,14 @@ def test_invalid_compressed_snapshot(packed, monkeypatch):
     monkeypatch.setattr(wire, "MAX_FILE_BYTES", 100)
     with pytest.raises(ValueError):
         wire.decompress(packed)
+
+
+def test_a_client_is_found_by_its_address_in_the_second_family(plugin):
+    cluster = shop("web")
+    pod = next(pod for pod in cluster.lists["pods"] if pod["metadata"]["name"].startswith("client"))
+    pod["status"]["podIPs"].insert(0, {"ip": "fd44::7"})
+    for node in cluster.lists["nodes"]:
+        node["status"]["addresses"].insert(0, {"type": "InternalIP", "address": "fd77::11"})
+    _, out, _ = plugin(cluster, "explain", "svc/web", f"--from={pod['status']['podIPs'][1]['ip']}", "-o", "json")
+    names = {path["entrance"]["client"]["name"] for path in json.loads(out)["paths"]}
+    assert names == {f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"}

@@ -145,6 +145,13 @@ def test_source_address_selection():
     assert source(4, "8.8.8.8", Link("eth0", (Address(6, 1, 64),))) is None
 
 
+def test_a_link_with_only_a_link_local_address_borrows_a_global_one():
+    links = (link("cali0", "fe80::e/64"), link("eth0", "fd77::2/64", "fe80::2/64"), link("vxlan0", "fd44::2/128"))
+    assert source(6, "fd44::9", *links, via="cali0") == number("fd44::2")
+    assert source(6, "fe80::3", *links, via="cali0") == number("fe80::e")
+    assert source(6, "fd44::9", *links, via="eth0") == number("fd77::2")
+
+
 @pytest.mark.parametrize(
     ("address", "settings", "error"),
     [
