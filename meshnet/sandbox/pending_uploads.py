@@ -1,14 +1,22 @@
 """Deliver the data that a command sent before it exited, as the kernel would without a proxy.
 
-Background processes keep running, but lose their connections. Giving up resets the connection, so that a partial upload
-doesn't look complete.
+For example, ``meshnet run -- sh -c 'cat backup.tar > /dev/tcp/server/9000'`` ends as soon as the last byte is in the
+command's socket. The data may then be in any of these places, and would be lost if the proxy exited too:
 
-meshnet gives up, and turns the command's success into exit code 1, on Ctrl-C, on SIGTERM, or if no upload makes
-progress for 30 seconds. It gives up but keeps the exit code if a server is not connected after 5 seconds, or if a
-background process still sends after 2.
+    the command's socket -> the proxy's client socket -> the proxy's buffer -> the proxy's upstream socket -> the server
 
-With ``--with``, it also waits until that proxy closes its connections or is silent for 2 seconds. If a background
-process has a connection open, the whole wait is limited to 30 seconds.
+``Drain.run`` polls them until they are empty. A proxy from ``--with`` sits between the first two, and has its own
+buffers, which can't be read. Giving up resets the connection, so that a partial upload doesn't look complete.
+
+    Situation                                            Wait                 A successful command then exits with
+    Ctrl-C or SIGTERM                                    none                 1
+    No upload makes progress                             STALL_SECONDS        1
+    The server is not connected yet                      CONNECT_SECONDS      0
+    A background process still has the connection open   GRACE_SECONDS        0
+
+Background processes keep running, but lose their connections. With ``--with``, meshnet also waits until that proxy
+closes its connections or is silent for GRACE_SECONDS. A background process can then keep its connection, but the whole
+wait is limited to STALL_SECONDS.
 """
 
 import asyncio
@@ -36,24 +44,49 @@ CONNECT_SECONDS = 5.0
 GRACE_SECONDS = 2.0
 """How long to wait for a process that is still running: one in the background, or a silent --with proxy."""
 
+FIRST_BYTE_SECONDS = GRACE_SECONDS / 4
+"""How long to wait for a connection that has neither data nor a server yet."""
+
 FIRST_NOTICE_SECONDS = 2.0
 NOTICE_SECONDS = 5.0
 MIN_POLL_SECONDS = 0.002
 MAX_POLL_SECONDS = 0.05
 
+FIN_WAIT1 = 4
+LAST_ACK = 9
+CLOSING = 11
 WRITABLE_STATES = (tcp_socket.ESTABLISHED, tcp_socket.SYN_SENT, tcp_socket.CLOSE_WAIT)
-CLOSING_STATES = (4, 9, 11)
-"""FIN_WAIT1, LAST_ACK and CLOSING: the program has finished, but its data may still be queued."""
+CLOSING_STATES = (FIN_WAIT1, LAST_ACK, CLOSING)
+"""The program has finished sending, but its data may still be queued."""
+
+FIN_BYTES = 1
+"""The kernel counts a FIN as one byte in a socket's queues."""
+
+DUMP_REQUEST = struct.Struct("=BB2xI48x")
+"""The family, protocol and mask of states in an inet_diag_req_v2 (linux/inet_diag.h)."""
+
+STATE_AND_PORTS = struct.Struct("!xB2xHH")
+"""The state, local port and remote port in an inet_diag_msg."""
+
+QUEUE_LENGTHS = struct.Struct("=56xII")
+"""The unread and the unsent bytes in an inet_diag_msg."""
 
 
 class SandboxSocket(NamedTuple):
+    """A TCP socket of the command or the --with proxy. ``is_writable``: a process could still add data."""
+
     is_writable: bool
     unread: int
     unsent: int
 
 
-SocketTable = dict[tuple[int, int], SandboxSocket]
-"""Keyed by (local port, remote port)."""
+class Ports(NamedTuple):
+    local: int
+    remote: int
+
+
+SocketTable = dict[Ports, SandboxSocket]
+CLOSED_SOCKET = SandboxSocket(is_writable=False, unread=0, unsent=0)
 
 
 class Drain:
@@ -64,24 +97,28 @@ class Drain:
 
     def __init__(self, proxy: Proxy, diag_sockets: Sequence[socket.socket], has_datagrams: Callable[[], bool]) -> None:
         self._proxy = proxy
-        self._netlinks = [Netlink(SOCK_DIAG, subject="sockets", sock=sock) for sock in diag_sockets]
-        self._has_transparent_proxy = len(diag_sockets) > 1
+        netlinks = [Netlink(SOCK_DIAG, subject="sockets", sock=sock) for sock in diag_sockets]
+        self._command_netlink = netlinks.pop()
+        self._with_proxy_netlink = netlinks.pop() if netlinks else None
+        self._has_with_proxy = self._with_proxy_netlink is not None
         self._has_datagrams = has_datagrams
-        self._started = self._last_progress = time.monotonic()
+        self._started = time.monotonic()
+        self._last_progress = self._started
         self._next_notice = self._started + FIRST_NOTICE_SECONDS
-        self._acknowledged = 0
+        self._acknowledged_bytes = 0
         self._uploads: dict[Connection, int] = {}  # the bytes left to send
         self._may_be_endless = False  # whether a background process could be feeding the uploads
 
     async def run(self) -> None:
         """Return when everything is delivered. If that stalls or is cancelled, reset the unfinished connections."""
-        if not self._has_transparent_proxy:
+        if not self._has_with_proxy:
             self._proxy.stop_accepting()
         delay = MIN_POLL_SECONDS
         try:
             while self._poll():
                 now = time.monotonic()
-                if now - (self._started if self._may_be_endless else self._last_progress) > STALL_SECONDS:
+                waiting_since = self._started if self._may_be_endless else self._last_progress
+                if now - waiting_since > STALL_SECONDS:
                     self._give_up(f"timed out after {STALL_SECONDS:g} s")
                     return
                 if now > self._next_notice:
@@ -95,61 +132,91 @@ class Drain:
 
     def _poll(self) -> bool:
         """Update the uploads, and return whether there is anything to wait for."""
+        self._report_failed_uploads()
+        with_proxy_sockets: SocketTable = {}
+        if self._with_proxy_netlink is not None:
+            with_proxy_sockets = self._list_sockets(self._with_proxy_netlink)
+        command_sockets = self._list_sockets(self._command_netlink)
+        self._update_uploads(with_proxy_sockets | command_sockets)
+        has_progress = self._update_acknowledged_bytes()
+        now = time.monotonic()
+        if has_progress:
+            self._last_progress = now
+
+        if _still_writes_to(command_sockets, with_proxy_sockets):
+            self._may_be_endless = True
+        if self._with_proxy_may_hold_data(with_proxy_sockets, now):
+            return True
+        if bridge.UPSTREAMS and (has_progress or bridge.queued_bytes()):
+            return True
+        if self._uploads:
+            return True
+        return self._has_datagrams() and now - self._started < CONNECT_SECONDS
+
+    def _report_failed_uploads(self) -> None:
         for connection, size in self._uploads.items():
             # A few bytes, such as a TLS close_notify, are often left when a server closes.
             if connection.error is not None and size > bridge.CHUNK_BYTES:
                 print_notice(f"the upload to {_target(connection)} failed after the command exited: {connection.error}")
-        tables = [self._list_sockets(netlink) for netlink in self._netlinks]
-        sockets = tables[0] | tables[-1]
-        sizes = {connection: self._bytes_left(connection, sockets) for connection in self._proxy.connections()}
-        self._uploads = {connection: size for connection, size in sizes.items() if size is not None}
-        upstreams = [connection.upstream for connection in self._proxy.connections() if connection.upstream]
-        acknowledged = sum(map(tcp_socket.acknowledged_bytes, (*upstreams, *bridge.UPSTREAMS.values())))
-        has_progress = acknowledged != self._acknowledged
-        self._acknowledged = acknowledged
-        now = time.monotonic()
-        if has_progress:
-            self._last_progress = now
-        if self._has_transparent_proxy:
-            # The --with proxy may hold data in its memory, and may not even have connected yet.
-            self._may_be_endless |= any(
-                sock.is_writable and ports[::-1] in tables[0] for ports, sock in tables[1].items()
-            )
-            if tables[0] and now - self._last_progress < GRACE_SECONDS:
-                return True
-            if any(sock.unread > 1 for sock in tables[0].values()):  # an unread FIN counts as 1
-                return True
-        if bridge.UPSTREAMS and (has_progress or bridge.queued_bytes()):
-            return True
-        return bool(self._uploads) or (self._has_datagrams() and now - self._started < CONNECT_SECONDS)
 
-    def _bytes_left(self, connection: Connection, sockets: SocketTable) -> int | None:
-        """Return how much the connection has yet to send, or None if it is not worth waiting for."""
+    def _update_uploads(self, sockets: SocketTable) -> None:
+        self._uploads = {}
+        for connection in self._proxy.connections():
+            ports = Ports(local=connection.client.port, remote=connection.destination.port)
+            size = self._bytes_left(connection, sockets.get(ports, CLOSED_SOCKET))
+            if size is not None:
+                self._uploads[connection] = size
+
+    def _update_acknowledged_bytes(self) -> bool:
+        """Count the bytes that the servers have acknowledged, and return whether that count has changed."""
+        upstreams = [connection.upstream for connection in self._proxy.connections() if connection.upstream]
+        previous_bytes = self._acknowledged_bytes
+        self._acknowledged_bytes = sum(map(tcp_socket.acknowledged_bytes, (*upstreams, *bridge.UPSTREAMS.values())))
+        return self._acknowledged_bytes != previous_bytes
+
+    def _with_proxy_may_hold_data(self, sockets: SocketTable, now: float) -> bool:
+        """Return whether the --with proxy has unread data, or may have some in its memory, even before it connects."""
+        if sockets and now - self._last_progress < GRACE_SECONDS:
+            return True
+        return any(sock.unread > FIN_BYTES for sock in sockets.values())
+
+    def _bytes_left(self, connection: Connection, sender: SandboxSocket) -> int | None:
+        """Return how much the connection has yet to send, or None if it is not worth waiting for.
+
+        ``sender`` is the other end of the proxy's client socket. A connection whose wait is over is reset.
+        """
         elapsed = time.monotonic() - max(self._started, connection.started)
-        sender = sockets.get((connection.client.port, connection.destination.port), SandboxSocket(False, 0, 0))
-        size = max(0, sender.unsent - 1) + tcp_socket.unread_bytes(connection.client_socket)  # without the FIN
+        size = max(0, sender.unsent - FIN_BYTES)
+        size += tcp_socket.unread_bytes(connection.client_socket)
         if connection.upstream is None:
-            if size and elapsed > CONNECT_SECONDS:
+            if not size:
+                return 0 if elapsed < FIRST_BYTE_SECONDS else None
+            if elapsed > CONNECT_SECONDS:
                 self._reset(connection, f"still not connected {CONNECT_SECONDS:g} s after the command exited")
                 return None
-            return size if size or elapsed < GRACE_SECONDS / 4 else None
-        size += self._proxy.buffered_bytes(connection) + tcp_socket.unsent_bytes(connection.upstream)
+            return size
+
+        size += self._proxy.buffered_bytes(connection)
+        size += tcp_socket.unsent_bytes(connection.upstream)
         if not sender.is_writable:
-            return size if size or not connection.upload_finished else None
-        if elapsed > GRACE_SECONDS and not self._has_transparent_proxy:
+            is_delivered = not size and connection.upload_finished
+            return None if is_delivered else size
+        if elapsed > GRACE_SECONDS and not self._has_with_proxy:
             self._reset(connection, "a background process was still using it")
             return None
         return size or None
 
     def _list_sockets(self, netlink: Netlink) -> SocketTable:
+        """Return a namespace's TCP sockets that may still have data to send."""
         states = sum(1 << state for state in (*WRITABLE_STATES, *CLOSING_STATES))
         table = {}
         try:
             for family in (socket.AF_INET, socket.AF_INET6):
-                for body in netlink.dump(BY_FAMILY, struct.pack("=BB2xI48x", family, socket.IPPROTO_TCP, states)):
-                    state, local_port, remote_port = struct.unpack_from("!xB2xHH", body)  # struct inet_diag_msg
-                    queues = struct.unpack_from("=56xII", body)
-                    table[local_port, remote_port] = SandboxSocket(state in WRITABLE_STATES, *queues)
+                request = DUMP_REQUEST.pack(family, socket.IPPROTO_TCP, states)
+                for message in netlink.dump(BY_FAMILY, request):
+                    state, local_port, remote_port = STATE_AND_PORTS.unpack_from(message)
+                    unread, unsent = QUEUE_LENGTHS.unpack_from(message)
+                    table[Ports(local_port, remote_port)] = SandboxSocket(state in WRITABLE_STATES, unread, unsent)
         except (OSError, MeshnetError) as error:
             debug.log_discarded(error)
             self._may_be_endless = True  # unknown, so wait for every connection, with a deadline
@@ -176,6 +243,15 @@ class Drain:
     def _reset(self, connection: Connection, reason: str) -> None:
         print_notice(f"reset the connection to {_target(connection)}: {reason}")
         self._proxy.abort(connection, reason)
+
+
+def _still_writes_to(senders: SocketTable, receivers: SocketTable) -> bool:
+    """Return whether one of ``senders`` is open for writing, and has its other end in ``receivers``."""
+    for ports, sender in senders.items():
+        other_end = Ports(local=ports.remote, remote=ports.local)
+        if sender.is_writable and other_end in receivers:
+            return True
+    return False
 
 
 def _target(connection: Connection) -> str:

@@ -1,8 +1,25 @@
 """Choose the listener of one spec's proxy for each sender. The port tells the proxy which rules of all specs apply.
 
-Senders that the same rules select are a group, and each group has a port, unless its traffic never reaches the proxy.
-But any MAC address can have any IP address, so rules for devices of both kinds multiply the groups. If there are many,
-the kernel therefore tells apart only what the proxy can't see, and groups that differ in their address share a port.
+The proxy can't see a client's MAC address, interface or user, so the kernel redirects each kind of sender to a port of
+its own. For example:
+
+    row 0   from: {macs: [TV]}         to: {domains: [ads.example]}   action: reject
+    row 1   from: {cidrs: [LAPTOP]}    to: {domains: [work.example]}  action: reject
+    row 2   from: {interfaces: [lan0]}                                action: proxy
+
+A set of rules is a *mask*, in which bit N stands for row N. Senders on lan0 with the same mask are a *group*:
+
+    sender                               mask    a port for each group   shared ports
+    any other                            0b100   A                       A
+    LAPTOP's IP address                  0b110   B                       A
+    TV's MAC address                     0b101   C                       B
+    TV's MAC and LAPTOP's IP address     0b111   D                       B
+
+Any MAC address can have any IP address, so rules for both multiply the groups. Above MAX_GROUPS, the groups that differ
+only in their IP address therefore share a port, and the proxy tells them apart by the client's address. A group whose
+traffic never reaches the proxy gets no port.
+
+``SenderTable`` computes the masks, ``_Listeners`` decides which senders go together, and ``SenderGroups`` numbers them.
 """
 
 from __future__ import annotations
@@ -29,54 +46,64 @@ from meshnet.core.model.sender_tree import SENDER_FIELDS
 from meshnet.core.model.value import replace
 
 KERNEL_FIELDS = tuple(field for field in SENDER_FIELDS if field != "sources")
+"""The fields of a sender that only the kernel can see."""
+
 MAX_GROUPS = 128
-"""Up to this many groups have a port each. It is the one that earlier releases gave them, whose proxy may still run."""
+"""Up to this many groups have a port each. Earlier releases gave them the same ports, and their proxy may still run."""
+
+NO_PORT = 0
 
 
 class SenderGroups:
     """The listeners of a ``Host``'s proxy. Ports in ``avoid`` are the last choice. Raises SpecError.
 
-    ``trees`` lead each sender to its port, or to 0. A port is in ``groups`` if all its senders have the same rules, and
-    otherwise in ``shared``. ``names`` says whom each port is for, in words that outlast a change.
+    ``trees``: for each direction, the tests that lead a sender to its port, or to NO_PORT.
+    ``groups``: the ports whose senders all have the same rules.
+    ``shared``: the ports on which the rules also depend on the client's address.
+    ``names``: whom each port is for, in words that outlast a change of the spec.
     """
 
     def __init__(self, spec: HostSpec, tables: Sequence[SenderTable], avoid: Collection[int]) -> None:
         self.groups: dict[int, SenderGroup] = {}
         self.shared: dict[int, SharedPort] = {}
         self.trees: dict[Direction, SenderTree] = {}
-        sides = [_find_listeners(spec, table) for table in tables]
-        self._sides = {side.direction: side for side in sides}
-        names = [side.name(listener) for side in sides for listener in side.listeners]
-        self.names = dict(zip(assign_ports(spec, names, avoid), names, strict=True))
-        ports = iter(self.names)
-        for side in sides:
-            self._add(side, {listener: next(ports) for listener in side.listeners})
+        directions = [_find_listeners(spec, table) for table in tables]
+        self._by_direction = {listeners.direction: listeners for listeners in directions}
+        names = [listeners.name(listener) for listeners in directions for listener in listeners.common_rules]
+        ports = assign_ports(spec, names, avoid)
+        self.names = dict(zip(ports, names, strict=True))
+        unused_ports = iter(self.names)
+        for listeners in directions:
+            self._add(listeners, {listener: next(unused_ports) for listener in listeners.common_rules})
 
-    def _add(self, side: _Listeners, ports: dict[_Listener, int]) -> None:
-        self.trees[side.direction] = side.tree(ports)
+    def _add(self, listeners: _Listeners, ports: dict[_Listener, int]) -> None:
+        self.trees[listeners.direction] = listeners.port_tree(ports)
         for listener, port in ports.items():
-            mask = side.listeners[listener]
+            mask = listeners.common_rules[listener]
             if listener.is_shared:
-                self.shared[port] = SharedPort(port, side.rules, mask, side.selectors(mask, any_source=True))
+                senders = listeners.selectors(mask, any_source=True)
+                self.shared[port] = SharedPort(port, listeners.rules, mask, senders)
             else:
-                self.groups[port] = side.rules.group(port, mask, side.selectors(mask))
+                senders = listeners.selectors(mask)
+                self.groups[port] = listeners.rules.group(port, mask, senders)
 
     def group_of(self, flow: Flow) -> SenderGroup | None:
         """Return the group of a flow's sender, or None if none of its traffic reaches the proxy."""
-        side = self._sides[flow.direction]
-        source = side.rules.source_class(flow.family, flow.source)
-        if not side.rules.serves(leaf_of(side.masks, flow) & source.mask):
+        listeners = self._by_direction[flow.direction]
+        source = listeners.rules.source_class(flow.family, flow.source)
+        mask = leaf_of(listeners.mask_tree, flow) & source.mask
+        if not listeners.rules.serves(mask):
             return None
         port = leaf_of(self.trees[flow.direction], flow)
         return self.groups.get(port) or self.shared[port].group_of(source)
 
     @cached_property
     def examples(self) -> tuple[SenderGroup, ...]:
-        """A group for each port, and further ones until every rule applies in one, and is reached if it can be."""
+        """A few groups that stand for all: at least one for each port, and enough to cover every rule."""
         examples = list(self.groups.values())
-        # The rules of the examples so far, by whether this proxy answers their DNS.
-        all_applying = {False: 0, True: 0}
-        all_reached = {False: 0, True: 0}
+        # A rule acts differently if this proxy also answers the sender's DNS, so both cases need their examples.
+        coverage_with_dns = _Coverage()
+        coverage_without_dns = _Coverage()
         for shared in self.shared.values():
             table = shared.table
             has_example = False
@@ -84,26 +111,43 @@ class SenderGroups:
                 mask = shared.mask & source.mask
                 if not table.serves(mask):
                     continue
-                uses_names = name_server(table.specs, mask) is table.own
+                answers_dns = name_server(table.specs, mask) is table.own
+                coverage = coverage_with_dns if answers_dns else coverage_without_dns
                 reached = sum(spec.reached(mask) for spec in table.specs)
-                shows_more = mask & ~all_applying[uses_names] or reached & ~all_reached[uses_names]
-                if (shows_more or not has_example) and (group := shared.group_of(source)):
-                    all_applying[uses_names] |= mask
-                    all_reached[uses_names] |= reached
+                if has_example and coverage.includes(applying=mask, reached=reached):
+                    continue
+                if group := shared.group_of(source):
+                    coverage.add(applying=mask, reached=reached)
                     examples.append(group)
                     has_example = True
         return tuple(examples)
 
 
+class _Coverage:
+    """The rules that apply to some example's sender, and those among them that no earlier rule makes unreachable."""
+
+    def __init__(self) -> None:
+        self._applying = 0
+        self._reached = 0
+
+    def includes(self, *, applying: int, reached: int) -> bool:
+        return not (applying & ~self._applying or reached & ~self._reached)
+
+    def add(self, *, applying: int, reached: int) -> None:
+        self._applying |= applying
+        self._reached |= reached
+
+
 def _find_listeners(spec: HostSpec, table: SenderTable) -> _Listeners:
+    """Return a listener for each group, or shared ones if there are too many groups. Raises SpecError."""
     try:
-        sharing = _Listeners(spec, table, len(port_range(spec)), shares_ports=True)
+        with_sharing = _Listeners(spec, table, limit=len(port_range(spec)), shares_ports=True)
     except _TooMany:
         raise too_few_ports(spec) from None
-    if any(listener.is_shared for listener in sharing.listeners):
+    if any(listener.is_shared for listener in with_sharing.common_rules):
         with suppress(_TooMany):
-            return _Listeners(spec, table, MAX_GROUPS, shares_ports=False)
-    return sharing
+            return _Listeners(spec, table, limit=MAX_GROUPS, shares_ports=False)
+    return with_sharing
 
 
 class _TooMany(Exception):
@@ -111,104 +155,130 @@ class _TooMany(Exception):
 
 
 class _Listener(NamedTuple):
-    """Senders share a listener if the same ``rules`` can decide for them.
+    """Identifies a listener. Senders use the same one if the same rules can decide for them.
 
-    ``is_shared``: some of those rules apply only to some of the senders' addresses.
+    ``deciding_rules``: their mask, without the rules that an earlier one hides.
+    ``is_shared``: some of those rules apply only to some of the senders' IP addresses.
     """
 
-    rules: int
+    deciding_rules: int
     is_shared: bool
 
 
 class _Listeners:
-    """The listeners for one direction. ``listeners`` has the rules that all senders of each have in common.
+    """The listeners for one direction. Raises _TooMany if there are more than ``limit``.
 
-    ``masks`` leads each sender to the rules that accept it in the fields that the kernel tests. Raises _TooMany.
+    ``common_rules``: each listener, with the mask of the rules that all its senders have.
+    ``mask_tree``: the tests that lead a sender to its mask. With ``shares_ports``, they ignore its IP address.
     """
 
-    def __init__(self, spec: HostSpec, table: SenderTable, limit: int, *, shares_ports: bool) -> None:
+    def __init__(self, spec: HostSpec, table: SenderTable, *, limit: int, shares_ports: bool) -> None:
         self.direction = table.everyone.direction
         self.rules = _proxy_rules(spec, table)
-        self.listeners: dict[_Listener, int] = {}
+        self.common_rules: dict[_Listener, int] = {}
         self._limit = limit
-        self._fields = KERNEL_FIELDS if shares_ports else SENDER_FIELDS
+        self._tested_fields = KERNEL_FIELDS if shares_ports else SENDER_FIELDS
         self._shares_ports = shares_ports
         self._table = table
-        self._by_mask: dict[int, _Listener | None] = {}
-        self._any_source = table.fields["sources"].unlisted
-        self._only_source = table.where(lambda row: replace(row.selectors[0], sources=None) == table.everyone)
-        self._relevant = table.where(lambda row: row.spec == spec.name or not row.is_trailing)
-        self.masks = table.tree(self._note, self._fields)
-        in_rule_order = sorted(self.listeners, key=lambda listener: [*rows_of(listener.rules), len(table.rows)])
-        self.listeners = {listener: self.listeners[listener] for listener in in_rule_order}
+        self._listener_by_mask: dict[int, _Listener | None] = {}
+        self._rules_for_any_source = table.fields["sources"].unlisted
+        self._rules_only_by_source = table.where(self._selects_only_by_source)
+        # Another spec's last exemptions change nothing, so they must not split a group.
+        self._relevant_rules = table.where(lambda row: row.spec == spec.name or not row.is_trailing)
+        # Building the tree visits every mask that a sender can have, which fills in ``common_rules``.
+        self.mask_tree = table.tree(self._visit_mask, self._tested_fields)
+        in_rule_order = sorted(self.common_rules, key=self._rule_order)
+        self.common_rules = {listener: self.common_rules[listener] for listener in in_rule_order}
 
-    def tree(self, ports: dict[_Listener, int]) -> SenderTree:
+    def _selects_only_by_source(self, row: Row) -> bool:
+        return replace(row.selectors[0], sources=None) == self._table.everyone
+
+    def _rule_order(self, listener: _Listener) -> list[int]:
+        """Return a sort key: by the first rule, then the second. Rows 0 and 1 come before row 0 alone."""
+        after_last_row = len(self._table.rows)
+        return [*rows_of(listener.deciding_rules), after_last_row]
+
+    def port_tree(self, ports: dict[_Listener, int]) -> SenderTree:
+        """Return the tests that lead a sender to its port, or to NO_PORT."""
+
         def port_of(mask: int) -> int:
-            listener = self._by_mask[mask]
-            return ports[listener] if listener else 0
+            listener = self._listener_by_mask[mask]
+            return ports[listener] if listener else NO_PORT
 
-        return self._table.tree(port_of, self._fields)
+        return self._table.tree(port_of, self._tested_fields)
 
-    def _note(self, mask: int) -> int:
-        """Find the listener for a leaf of ``masks``, and return that leaf."""
-        if mask not in self._by_mask:
-            self._by_mask[mask] = self._add(mask & self._relevant)
-        if len(self.listeners) > self._limit:
+    def _visit_mask(self, mask: int) -> int:
+        """Give the senders with this mask a listener, and return the mask as the leaf for ``mask_tree``."""
+        if mask not in self._listener_by_mask:
+            self._listener_by_mask[mask] = self._add_listener(mask & self._relevant_rules)
+        if len(self.common_rules) > self._limit:
             raise _TooMany
         return mask
 
-    def _add(self, mask: int) -> _Listener | None:
-        """Add the listener for the senders of one leaf of ``masks``. Return it, or None if they need none."""
-        deciding = set()
+    def _add_listener(self, mask: int) -> _Listener | None:
+        """Add the listener for the senders with this mask. Return it, or None if they never reach the proxy."""
+        deciding_masks = set()
         common = mask
         for served in self._served_masks(mask):
-            deciding.add(served & ~self._hidden(served))
+            deciding_masks.add(served & ~self._hidden_rules(served))
             common &= served
-            if len(deciding) > 1:
+            if len(deciding_masks) > 1:
                 break
-        if not deciding:
+        if not deciding_masks:
             return None
-        if len(deciding) == 1:
-            listener = _Listener(deciding.pop(), is_shared=False)
+        if len(deciding_masks) == 1:
+            listener = _Listener(deciding_rules=deciding_masks.pop(), is_shared=False)
         else:
-            listener = _Listener(mask & ~self._hidden(mask & self._any_source), is_shared=True)
+            # Only a rule for all IP addresses hides a later one from every sender on this port.
+            hidden = self._hidden_rules(mask & self._rules_for_any_source)
+            listener = _Listener(deciding_rules=mask & ~hidden, is_shared=True)
             common = mask
-        self.listeners[listener] = self.listeners.get(listener, common) & common
+        common_so_far = self.common_rules.get(listener, common)
+        self.common_rules[listener] = common_so_far & common
         return listener
 
     def _served_masks(self, mask: int) -> Iterator[int]:
-        """Yield the rules for each source address with which such a sender can reach the proxy."""
-        masks = (mask & source.mask for source in self.rules.sources) if self._shares_ports else (mask,)
-        return filter(self.rules.serves, masks)
+        """Yield the mask for each class of IP addresses from which these senders can reach the proxy."""
+        if not self._shares_ports:  # the mask already depends on the address
+            return filter(self.rules.serves, [mask])
+        return filter(self.rules.serves, (mask & source.mask for source in self.rules.sources))
 
-    def _hidden(self, mask: int) -> int:
+    def _hidden_rules(self, mask: int) -> int:
+        """Return the rules of a mask that can't decide anything, because an earlier rule matches all that they do."""
         return sum(spec.hidden(mask) for spec in self.rules.specs)
 
     def name(self, listener: _Listener) -> str:
         """Return the text whose checksum is the listener's port."""
-        mask = self.listeners[listener]
-        if listener.is_shared:
-            return f"by source: {self._name(mask & ~self._only_source, any_source=True)}"
-        return self._name(mask)
+        mask = self.common_rules[listener]
+        if not listener.is_shared:
+            return self._describe_senders(mask)
+        senders = self._describe_senders(mask & ~self._rules_only_by_source, any_source=True)
+        return f"by source: {senders}"
 
-    def _name(self, mask: int, *, any_source: bool = False) -> str:
-        """Return the ``from`` keys that tell these senders from others. Another spec's key for all of them doesn't."""
-        own = mask & self.rules.own.all
-        keys = {row.key for row in self._rows(own)}
-        if mask != own:
-            senders = self.selectors(own, any_source=any_source)
-            keys.update(row.key for row in self._rows(mask & ~own) if not _includes(row.selectors, senders))
+    def _describe_senders(self, mask: int, *, any_source: bool = False) -> str:
+        """Return the ``from`` keys that tell these senders from others.
+
+        Another spec's key is left out if it selects all of them, so that adding that spec doesn't move their port.
+        """
+        own_rules = mask & self.rules.own.all
+        other_rules = mask & ~own_rules
+        keys = {row.key for row in self._rows(own_rules)}
+        if other_rules:
+            senders = self.selectors(own_rules, any_source=any_source)
+            keys.update(row.key for row in self._rows(other_rules) if not _includes(row.selectors, senders))
         return " ".join(sorted(map(repr, keys - {EVERYONE})))
 
     def selectors(self, mask: int, *, any_source: bool = False) -> tuple[Selector, ...]:
-        """Return the senders that all of these rules select."""
+        """Return the senders that all of these rules select. With ``any_source``, ignore the rules' IP addresses."""
+        if any_source:
+            mask &= ~self._rules_only_by_source
+        selectors_by_key = {row.key: row.selectors for row in self._rows(mask)}
         senders = [self._table.everyone]
-        rows = self._rows(mask & ~self._only_source if any_source else mask)
-        for selectors in {row.key: row.selectors for row in rows}.values():
+        for selectors in selectors_by_key.values():
             if any_source:
                 selectors = [replace(selector, sources=None) for selector in selectors]
-            parts = (common_senders(sender, selector) for sender in senders for selector in selectors)
-            senders = list(filter(None, parts))
+            overlaps = (common_senders(sender, selector) for sender in senders for selector in selectors)
+            senders = [overlap for overlap in overlaps if overlap]
         return tuple(senders)
 
     def _rows(self, mask: int) -> list[Row]:
@@ -216,17 +286,21 @@ class _Listeners:
 
 
 def _includes(selectors: Sequence[Selector], senders: Sequence[Selector]) -> bool:
+    """Return whether each of the senders lies wholly within one of the selectors."""
     return all(any(common_senders(sender, selector) == sender for selector in selectors) for sender in senders)
 
 
 def _proxy_rules(spec: HostSpec, table: SenderTable) -> ProxyRules:
+    """Return the table as the proxy of ``spec`` needs it."""
     rules = tuple(row.rule if row.spec == spec.name else _with_spec(row.rule, row.spec) for row in table.rows)
     field = table.fields["sources"]
-    listed = (SourceClass(value_class.selector.sources, value_class.mask) for value_class in field.classes)
-    sources = (SourceClass(None, field.unlisted), *listed)
-    return ProxyRules(rules, tuple(table.specs.values()), table.specs[spec.name], sources)
+    unlisted = SourceClass(addresses=None, mask=field.unlisted)
+    listed = [SourceClass(addresses=entry.selector.sources, mask=entry.mask) for entry in field.classes]
+    specs = tuple(table.specs.values())
+    return ProxyRules(rules=rules, specs=specs, own=table.specs[spec.name], sources=(unlisted, *listed))
 
 
 def _with_spec(rule: NameRule, spec: str) -> NameRule:
+    """Return another spec's rule with that spec's name, which also qualifies the names of its upstreams."""
     fallbacks = tuple(qualified(name, spec) for name in rule.fallbacks)
     return replace(rule, spec=spec, via=qualified(rule.via, spec), fallbacks=fallbacks)
