@@ -13,6 +13,7 @@ from meshnet.checks.lockout import lost_ssh_ports
 from meshnet.checks.warnings import apply_with_warnings, preview_with_warnings
 from meshnet.core.compiler.summary import summarise_all
 from meshnet.core.kernel import debug
+from meshnet.core.kernel.host_signs import may_be_host
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, open_namespace, require_capabilities
 from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.core.model import arguments
@@ -108,7 +109,7 @@ def apply(
         update = applied_specs.add_specs(session, spec)
         if refusal := _emptied_list(update, spec):
             raise refusal
-        summary = summarise_all(update.specs, update.facts)
+        summary = summarise_all(update.specs, update.facts, may_be_host=may_be_host(session.namespace))
         if dry_run:
             changes = describe_changes(session, preview_with_warnings(update), summary=summary)
             return with_connections(changes, update.open_connections, reset=False)
@@ -295,7 +296,7 @@ def _remove_all(session: Session, *, dry_run: bool, reset: bool) -> Changes:
 
 def _remove_one(update: applied_specs.Update, *, dry_run: bool, reset: bool) -> Changes:
     session = update.session
-    summary = summarise_all(update.specs, update.facts)
+    summary = summarise_all(update.specs, update.facts, may_be_host=may_be_host(session.namespace))
     if dry_run:
         changes = describe_changes(session, update.preview(), summary=summary)
         return with_connections(changes, update.open_connections, reset=False)

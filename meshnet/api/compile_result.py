@@ -75,7 +75,7 @@ def compile_for_backend(
         (facts.node_addresses_notice,) if isinstance(spec, Spec) and spec.inbound.excludes_node else ()
     )
     notices += container_notes(spec, facts)
-    summary = summarise_all([spec], facts)
+    summary = summarise_all([spec], facts, may_be_host=False)  # `apply` knows the target, and warns there
     warnings = tuple(spec_warnings(spec, facts))
     if verbose:
         from meshnet.core.render.comments import explained_lines, with_comments

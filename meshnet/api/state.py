@@ -10,6 +10,7 @@ from meshnet.api.known_specs import recorded_spec, spec_of_rules, with_origin
 from meshnet.checks.status import StatusChecks
 from meshnet.core.compiler.summary import summarise
 from meshnet.core.kernel import debug
+from meshnet.core.kernel.host_signs import may_be_host
 from meshnet.core.kernel.netns import NamespaceRef, open_namespace, require_capabilities
 from meshnet.core.model.errors import MeshnetError, UsageError
 from meshnet.core.model.host_spec import AnySpec
@@ -96,7 +97,7 @@ def _with_spec_of_pod(session: Session, result: Status) -> Status:
     except MeshnetError as error:
         debug.log_discarded(error)
         return result
-    summary = summarise(spec, session.facts_of(spec))
+    summary = summarise(spec, session.facts_of(spec), may_be_host=may_be_host(session.namespace))
     if judgement.error and not is_drifted:
         return dataclasses.replace(result, unknown=judgement.reason)
     unstored = dataclasses.replace(

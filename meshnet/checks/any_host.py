@@ -10,7 +10,12 @@ from meshnet.core.model.captures import Addresses
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec import Spec
-from meshnet.core.spec.warnings import ineffective_warnings, local_client_warnings, raw_header_warnings
+from meshnet.core.spec.warnings import (
+    ineffective_warnings,
+    local_client_warnings,
+    raw_header_warnings,
+    root_sidecar_warnings,
+)
 
 
 def spec_warnings(spec: AnySpec, facts: Facts, own: Addresses = NO_ADDRESSES) -> Iterator[str]:
@@ -18,6 +23,7 @@ def spec_warnings(spec: AnySpec, facts: Facts, own: Addresses = NO_ADDRESSES) ->
     yield from ineffective_warnings(spec)
     if isinstance(spec, Spec):
         yield from local_client_warnings(spec)
+        yield from root_sidecar_warnings(spec)
         yield from raw_header_warnings(spec, lambda peer: Addresses.of((peer,)) - own == NO_ADDRESSES)
     else:
         unknown = {f"rules[{index}]" for index, rule in enumerate(spec.rules) if rule.names_attached}

@@ -11,6 +11,7 @@ from meshnet.core.compiler.intent.own_proxy import NAMES_ORIGIN
 from meshnet.core.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.core.compiler.pipeline import compile_specs
 from meshnet.core.compiler.summary import summarise
+from meshnet.core.kernel.host_signs import may_be_host
 from meshnet.core.kernel.netlink.sockets import read_listeners
 from meshnet.core.model.captures import Capture, CaptureList
 from meshnet.core.model.errors import StoreError
@@ -187,11 +188,12 @@ def _spec_status(
     if isinstance(spec, HostSpec) and spec.uses_own_proxy:
         rules = list(_with_names(update, spec, rules))
     links = [link for link in update.facts.reply_links if link.name in entry.spec.routing.reply_interfaces]
+    applied_spec = next(spec for spec in update.specs if spec.name == entry.name)
     return SpecStatus(
         entry.name,
         "Host" if entry.is_host else "Interception",
         entry.path,
-        summarise(next(spec for spec in update.specs if spec.name == entry.name), update.facts),
+        summarise(applied_spec, update.facts, may_be_host=may_be_host(update.session.namespace)),
         None if differences is None else not any(_concerns(difference, entry.name) for difference in differences),
         tuple(ProxyStatus(transport, port, problem) for (port, transport), problem in sorted(problems.items())),
         tuple(replace(rule, flag=spec.source.flags.get(rule.origin)) for rule in rules),

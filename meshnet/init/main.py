@@ -16,6 +16,7 @@ from meshnet import __version__
 from meshnet.core.compiler.istio.known_bugs import known_bug_warnings
 from meshnet.core.compiler.pipeline import compile_spec, resolve_families
 from meshnet.core.kernel.facts import gather_facts
+from meshnet.core.kernel.host_signs import host_sign
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities, open_namespace
 from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError, describe_error
 from meshnet.core.model.facts import Facts
@@ -159,11 +160,25 @@ class _Request:
         warnings = self._spec_warnings() if self.settings.has_spec else self._option_warnings()
         for line in warnings:
             _log(f"warning: {line}")
+        if 0 in (*self.spec.sidecar.uids, *self.spec.sidecar.gids):
+            from meshnet.core.spec.warnings import root_sidecar_warnings
+
+            for line in root_sidecar_warnings(self.spec):
+                _log(f"warning: {line}")
         if self.spec.inbound.connect_to == "loopback":  # for the usual 127.0.0.6, every pod would warn
             from meshnet.core.spec.warnings import local_client_warnings
 
             for line in local_client_warnings(self.spec):
                 _log(f"warning: {line}")
+
+    def warn_about_host(self, session: Session) -> None:
+        """Print a warning if a pod's rules are about to go into a host's namespace, as in a pod with hostNetwork."""
+        if self.spec.intercepts_anything and (sign := host_sign(session.namespace)):
+            _log(
+                f"warning: {sign} in this network namespace, so it may be a host's, as with hostNetwork. "
+                "The rules apply to all its programs, and can cut off SSH. To remove them, use --cleanup-only. "
+                "For a host, use `meshnet apply` with kind: Host"
+            )
 
     def _spec_warnings(self) -> Iterator[str]:
         yield from known_bug_warnings(self.spec, fix="set profile to meshnet in the spec")
@@ -221,6 +236,7 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
 def _write_rules(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     with _open_session(request.settings, namespace_ref, request.build_spec) as session:
         request.print_warnings()
+        request.warn_about_host(session)
         session.warn_about_sysctls(request.spec)
         receipt = session.apply(request.spec, rewrite=request.settings.flag("force-apply"))
         return _report_changes(session, receipt.changes, output_format, f"applied, profile {request.spec.profile}")
@@ -234,6 +250,7 @@ def _preview_rules(request: _Request, namespace_ref: NamespaceRef, output_format
         return _report_dry_run("iptables", _changes_for_empty_namespace(request), output_format)
     with _open_session(request.settings, namespace_ref, request.build_spec) as session:
         request.print_warnings()
+        request.warn_about_host(session)
         session.warn_about_sysctls(request.spec)
         changes = session.preview(request.spec)
         _log_session_info(session)

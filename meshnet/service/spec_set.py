@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from meshnet.core.compiler.summary import summarise_all
+from meshnet.core.kernel.host_signs import may_be_host
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.reconciler import requirements
@@ -43,7 +44,9 @@ def apply_set(
         update = applied_specs.add_specs(session, *specs, gone=gone)
     session.warn(*(entry.message for _, entries in checked for entry in entries))
     listen_early(update)
-    changes = describe_changes(session, apply(update), summary=summarise_all(specs, update.facts))
+    applied = apply(update)
+    summary = summarise_all(specs, update.facts, may_be_host=may_be_host(session.namespace))
+    changes = describe_changes(session, applied, summary=summary)
     return with_connections(changes, update.open_connections, reset=reset_connections)
 
 

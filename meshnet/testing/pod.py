@@ -31,7 +31,8 @@ from meshnet.core.spec.fields import HEADER
 from meshnet.core.spec.tree import parse_tree
 from meshnet.host.user_files import Document, File, SpecInput, as_spec, decode_spec_fields, read_text
 from meshnet.lab import spec_defaults
-from meshnet.lab.diagram.arrows import Arrow, build_arrows
+from meshnet.lab.diagram.arrows import CLIENT, Arrow, build_arrows
+from meshnet.lab.report.evidence import client_lane_name
 from meshnet.lab.runs import predict
 from meshnet.lab.runs.record import sidecar_traits
 from meshnet.lab.runs.testbed import MAX_CONNECTIONS, SIDECAR_OVERRIDES
@@ -462,8 +463,9 @@ def _format_packets_and_counters(result: CallResult) -> Sequence[str]:
     """Format the captured packets and the sidecar's counters as lines."""
     counts = result.counts
     lines = []
+    names = {CLIENT: client_lane_name((packet.kind, packet.target) for packet in result.packets)}
     for packet in result.packets:
         note = f"   <-- {packet.problem}" if packet.problem else ""
-        direction = f"{packet.source} > {packet.target}"
+        direction = " > ".join(names.get(lane, lane) for lane in (packet.source, packet.target))
         lines.append(f"  {packet.time_ms:9.3f} ms  {packet.interface:<5} {direction}  {packet.text}{note}")
     return [*lines, f"  the sidecar counted {counts.inbound} inbound and {counts.outbound} outbound connections"]

@@ -131,11 +131,12 @@ def _record(request: Request, config: Config, namespace: Namespace, pod: str, do
 
 
 def _spec_warnings(spec: Spec) -> tuple[str, ...]:
-    if spec.inbound.connect_to != "loopback":  # for the usual 127.0.0.6, every pod would warn
+    is_to_loopback = spec.inbound.connect_to == "loopback"  # for the usual 127.0.0.6, every pod would warn
+    if not (is_to_loopback or 0 in (*spec.sidecar.uids, *spec.sidecar.gids)):
         return ()
-    from meshnet.core.spec.warnings import local_client_warnings
+    from meshnet.core.spec.warnings import local_client_warnings, root_sidecar_warnings
 
-    return tuple(local_client_warnings(spec))
+    return (*(local_client_warnings(spec) if is_to_loopback else ()), *root_sidecar_warnings(spec))
 
 
 def _log_lines(session: Session, receipt: Receipt) -> list[str]:

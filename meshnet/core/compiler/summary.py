@@ -32,17 +32,20 @@ THIS_HOST = "this host"
 NEARBY = {THIS_HOST: Destinations(own=True), "link-local addresses": Destinations(Addresses.of(LINK_LOCAL.values()))}
 
 
-def summarise_all(specs: Iterable[AnySpec], facts: Facts) -> tuple[str, ...]:
-    return tuple(f"{spec.name}: {line}" for spec in specs for line in summarise(spec, facts))
+def summarise_all(specs: Iterable[AnySpec], facts: Facts, *, may_be_host: bool = True) -> tuple[str, ...]:
+    return tuple(f"{spec.name}: {line}" for spec in specs for line in summarise(spec, facts, may_be_host=may_be_host))
 
 
-def summarise(spec: AnySpec, facts: Facts) -> tuple[str, ...]:
-    """Return a sentence for each rule that acts on traffic, such as "TCP from br-lan is redirected to port 12345"."""
+def summarise(spec: AnySpec, facts: Facts, *, may_be_host: bool = True) -> tuple[str, ...]:
+    """Return a sentence for each rule that acts on traffic, such as "TCP from br-lan is redirected to port 12345".
+
+    An Interception's sentences mention SSH and ``kind: Host`` only if the target namespace ``may_be_host``.
+    """
     if isinstance(spec, HostSpec):
         lines = list(_Writer(written_captures(spec, facts), facts, _list_sizes(spec), spec).lines())
         lines += map(_unwrap_line, spec.unwrap)
     else:
-        lines = list(_interception_lines(spec, facts))
+        lines = list(_interception_lines(spec, facts, may_be_host=may_be_host))
     if len(lines) > MAX_LINES:
         lines[MAX_LINES - 1 :] = [f"and {len(lines) - MAX_LINES + 1:,} more rules"]
     return (*lines, *_reply_lines(spec), *_attached_lines(spec, facts)) or ("nothing is intercepted",)
@@ -64,17 +67,18 @@ def _attached_lines(spec: AnySpec, facts: Facts) -> Iterator[str]:
         yield f"attached is now {networks}; `meshnet watch` follows changes"
 
 
-def _interception_lines(spec: Spec, facts: Facts) -> Iterator[str]:
+def _interception_lines(spec: Spec, facts: Facts, *, may_be_host: bool) -> Iterator[str]:
     captures = all_captures(*resolve(spec, facts))
     hidden = {*BUILT_IN, *(["outbound.ports"] if spec.outbound.cidrs == "*" else [])}
     shown = tuple(capture for capture in captures.captures if capture.origin not in hidden)
     only_family = f" (only IPv{spec.families[0]})" if spec.families != "auto" and len(spec.families) == 1 else ""
-    yield from (line + only_family for line in _Writer(replace(captures, captures=shown), facts, {}).lines())
+    writer = _Writer(replace(captures, captures=shown), facts, {}, mentions_ssh=may_be_host)
+    yield from (line + only_family for line in writer.lines())
     if spec.outbound.active and spec.outbound.ports and spec.outbound.cidrs:
         yield "outbound.ports adds to outbound.cidrs. To intercept only those ports, set outbound.cidrs to []"
     sections = {"inbound": spec.inbound.active, "outbound": spec.outbound.active}
     omitted = [name for name, is_active in sections.items() if is_active and name not in spec.source.key_lines]
-    if omitted and "kind" in spec.source.key_lines:
+    if may_be_host and omitted and "kind" in spec.source.key_lines:
         yield f"all {_join(omitted)} TCP is intercepted by default. To intercept only what you list, use kind: Host"
 
 
@@ -103,8 +107,15 @@ def _list_sizes(spec: HostSpec) -> dict[str, int]:
 
 class _Writer:
     def __init__(
-        self, captures: CaptureList, facts: Facts, sizes: Mapping[str, int], spec: HostSpec | None = None
+        self,
+        captures: CaptureList,
+        facts: Facts,
+        sizes: Mapping[str, int],
+        spec: HostSpec | None = None,
+        *,
+        mentions_ssh: bool = True,
     ) -> None:
+        self._mentions_ssh = mentions_ssh
         self._spec = spec or HostSpec()
         self._rules = {f"rules[{index}]": rule for index, rule in enumerate(self._spec.rules)}
         self._list = captures
@@ -139,7 +150,7 @@ class _Writer:
             subject = f"all {subject}"
         blocks_all = _blocks_every_host(capture) and not self._domains(capture)
         targets = self._targets(replace(capture, selector=_to_anywhere(selector)) if blocks_all else capture)
-        ssh = ", including SSH," if _takes_ssh(capture, earlier) else ""
+        ssh = ", including SSH," if self._mentions_ssh and _takes_ssh(capture, earlier) else ""
         parts = [f"{subject} from {self._senders(selector)}{targets}{ssh} {self._outcome(capture)}"]
         if blocks_all and THIS_HOST not in left_out:
             parts.append(f"even to {THIS_HOST}")

@@ -37,6 +37,11 @@ HOST_ONLY_FIELDS = (
     "inbound.excludeMacs",
 )
 
+KUBERNETES_KEY_HINTS = {
+    "metadata": "this file is not a Kubernetes object; move name to the top level, and remove metadata",
+    "spec": "this file is not a Kubernetes object; move the fields under spec to the top level, beside kind",
+}
+
 
 def is_host(root: Mapping) -> bool:
     """Return whether a document says ``kind: Host``."""
@@ -112,7 +117,8 @@ class Decoder:
         header = {**HEADER, "kind": kind}
         self._sections = section.fields
         self.key_lines[ROOT_PATH] = root.line
-        entries = self._nodes_by_key(root, ROOT_PATH, valid_keys=[*header, *(field.key for field in section.fields)])
+        valid_keys = [*header, *(field.key for field in section.fields)]
+        entries = self._nodes_by_key(root, ROOT_PATH, valid_keys, KUBERNETES_KEY_HINTS)
         for key, expected in header.items():
             node = entries.pop(key, None)
             choices = kinds if key == "kind" else expected
@@ -346,8 +352,13 @@ class Decoder:
         except InvalidValue as error:
             raise self._report(node.line, path, error.message, error.hint) from None
 
-    def _nodes_by_key(self, node: Mapping, path: str, valid_keys: list[str]) -> dict[str, Node]:
-        """Return a mapping's value nodes by key. Unknown, duplicate and non-scalar keys are reported and skipped."""
+    def _nodes_by_key(
+        self, node: Mapping, path: str, valid_keys: list[str], hints: dict[str, str] | None = None
+    ) -> dict[str, Node]:
+        """Return a mapping's value nodes by key. Unknown, duplicate and non-scalar keys are reported and skipped.
+
+        ``hints`` has the advice for some unknown keys.
+        """
         if len(node.entries) > MAX_KEYS:
             self._report(node.line, path, f"too many keys ({len(node.entries)})", f"use only {', '.join(valid_keys)}")
             return {}
@@ -359,11 +370,12 @@ class Decoder:
                     key.line, path, f"invalid key ({describe_node(key)})", f"use one of {', '.join(valid_keys)}"
                 )
             elif key.text not in valid_keys:
+                hint = (hints or {}).get(key.text) or self._key_hint(path, key.text)
                 self._report(
                     key.line,
                     prefix + printable(key.text),
                     f"unknown key ({describe_node(key)})",
-                    self._key_hint(path, key.text) or _unknown_key_hint(key, valid_keys, self._sections),
+                    hint or _unknown_key_hint(key, valid_keys, self._sections),
                 )
             elif key.text in nodes:
                 message = f"duplicate key (first set on line {self.key_lines[prefix + key.text]})"

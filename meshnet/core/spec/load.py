@@ -6,6 +6,8 @@ A pod's spec never names a file, so ``load_text`` and ``load_data`` read only an
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from meshnet.core.model.errors import SpecError
@@ -70,12 +72,14 @@ def load_text(text: str, file: str, find_id: IdFinder | None = None) -> Spec:
     Raises SpecError listing every problem. ``file`` is the file name to use in messages. With ``find_id``, the
     fields for ids also take names, which are replaced by their ids.
     """
-    return decode_interception(_parse(text, file), file, KIND, find_id)
+    with _parsed(text, file) as root:
+        return decode_interception(root, file, KIND, find_id)
 
 
 def load_any(text: str, file: str, read_list: ListReader, find_id: IdFinder | None = None) -> AnySpec:
     """Like ``load_text``, but also load a Host. ``read_list`` returns the content of its list files."""
-    return decode_any(_parse(text, file), file, read_list, find_id)
+    with _parsed(text, file) as root:
+        return decode_any(root, file, read_list, find_id)
 
 
 def load_mapping(document: object, name: str, read_list: ListReader, find_id: IdFinder | None = None) -> AnySpec:
@@ -108,13 +112,18 @@ def load_document(section: Section, text: str, file: str) -> Any:
     Returns the object built by ``section.factory``. Raises SpecError listing every problem.
     """
     decoder = Decoder(file, key_hint=lambda _path, _key: "")  # the default hints are about a spec's kind
-    instance = decoder.decode_document(section, _parse(text, file))
-    if decoder.problems:
-        raise to_spec_error(file, decoder.problems)
+    with _parsed(text, file) as root:
+        instance = decoder.decode_document(section, root)
+        if decoder.problems:
+            raise to_spec_error(file, decoder.problems)
     return instance
 
 
-def _parse(text: str, file: str) -> Mapping:
-    from meshnet.core.spec.tree import parse_tree  # loads PyYAML, which the CNI plugin doesn't need
+@contextmanager
+def _parsed(text: str, file: str) -> Iterator[Mapping]:
+    """Provide a document's tree. If decoding it fails, and the text has Unicode spaces, the error names those."""
+    from meshnet.core.spec import tree  # loads PyYAML, which the CNI plugin doesn't need
 
-    return parse_tree(text, file)
+    root = tree.parse_tree(text, file)
+    with tree.naming_unicode_spaces(text, file):
+        yield root

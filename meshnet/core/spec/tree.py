@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import yaml
 
-from meshnet.core.model.errors import SpecError
+from meshnet.core.model.errors import MAX_PROBLEMS, SpecError
 from meshnet.core.spec.nodes import ListNode, Mapping, Node, Scalar, printable
 from meshnet.core.spec.problem import ROOT_PATH, Problem, to_spec_error
 
@@ -26,6 +27,9 @@ MAX_SIZE_MIB = 4
 """A spec with every list at its maximum length has 110,000 entries and is 2 MiB in size."""
 
 UNQUOTED_PATTERN = re.compile(r"\*[^\s,\]}]*")
+COMMENT = re.compile(r"(?:^|[ \t])#")
+UNICODE_SPACE = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
+"""They look like a space, or like nothing, but YAML reads them as letters. Web pages and chat programs insert them."""
 
 TOO_DEEP = f"nested more than {MAX_DEPTH} levels deep", "a spec has at most six levels"
 HEADER_HINT = "a spec starts with apiVersion: meshnet/v1 and kind: Interception"
@@ -39,8 +43,9 @@ def parse_tree(text: str, file: str) -> Mapping:
     if len(text) > MAX_SIZE_MIB * 1024 * 1024:
         raise to_spec_error(file, [Problem(1, ROOT_PATH, "file is too large", f"the limit is {MAX_SIZE_MIB} MiB")])
     builder = _TreeBuilder(file)
-    for event in _parse_events(text, builder.fatal_error):
-        builder.handle_event(event)
+    with naming_unicode_spaces(text, file):
+        for event in _parse_events(text, builder.fatal_error):
+            builder.handle_event(event)
     root = builder.root
     if root is None or (isinstance(root, Scalar) and root.is_null):
         builder.problems.append(Problem(1, ROOT_PATH, "file is empty", HEADER_HINT))
@@ -48,8 +53,33 @@ def parse_tree(text: str, file: str) -> Mapping:
         actual = "a list" if isinstance(root, ListNode) else f"a single value ({printable(root.text)})"
         builder.problems.append(Problem(root.line, ROOT_PATH, f"expected a mapping, got {actual}", HEADER_HINT))
     if builder.problems or not isinstance(root, Mapping):
-        raise to_spec_error(file, builder.problems)
+        raise to_spec_error(file, _unicode_spaces(text) or builder.problems)
     return root
+
+
+@contextmanager
+def naming_unicode_spaces(text: str, file: str) -> Iterator[None]:
+    """Replace a SpecError by the places of the text's Unicode spaces, which cause errors that don't point to them."""
+    try:
+        yield
+    except SpecError:
+        if problems := _unicode_spaces(text):
+            raise to_spec_error(file, problems) from None
+        raise
+
+
+def _unicode_spaces(text: str) -> list[Problem]:
+    """Return a problem for each line that has a Unicode space before its comment."""
+    problems = []
+    for number, line in enumerate(text.split("\n"), 1):
+        space = UNICODE_SPACE.search(line)
+        if space and not COMMENT.search(line, 0, space.start()):
+            name = "no-break space" if space[0] == "\u00a0" else "Unicode space"
+            message = f"{name} (U+{ord(space[0]):04X}) in column {space.start() + 1}"
+            problems.append(Problem(number, ROOT_PATH, message, "replace each one on this line with an ordinary space"))
+        if len(problems) > MAX_PROBLEMS:
+            break
+    return problems
 
 
 class _TreeBuilder:

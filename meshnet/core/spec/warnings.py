@@ -45,6 +45,22 @@ def local_client_warnings(spec: Spec) -> Iterator[str]:
     )
 
 
+def root_sidecar_warnings(spec: Spec) -> Iterator[str]:
+    """Yield a warning if the sidecar's ids include root's, which other processes are likely to have too."""
+    if not (spec.outbound.active or spec.dns.capture != "off" or spec.outbound.otherwise == "reject"):
+        return
+    if 0 in spec.sidecar.uids:
+        yield (
+            "sidecar.uids has 0, so every root process counts as the proxy, and its outbound traffic is not "
+            "intercepted; run the proxy with a user or group of its own, such as 1337, and list only that"
+        )
+    if 0 in spec.sidecar.gids:
+        yield (
+            "sidecar.gids has 0, so every process with the group root counts as the proxy, and its outbound traffic is "
+            "not intercepted; run the proxy with a user or group of its own, such as 1337, and list only that"
+        )
+
+
 def mark_sysctl_warnings(spec: Spec, enabled: Iterable[str]) -> Iterator[str]:
     """Yield a warning if some of the enabled sysctls break traffic that the rules can't deliver without a mark."""
     inbound = spec.inbound

@@ -1,5 +1,6 @@
 """The evidence of one run, for the text report and the page."""
 
+from collections.abc import Iterable
 from typing import Any
 
 from meshnet.lab.diagram.arrows import APPLICATION, CLIENT, SIDECAR, STEP
@@ -14,12 +15,16 @@ def lane_names(record: dict[str, Any]) -> dict[str, str]:
     return dict(zip((CLIENT, SIDECAR, APPLICATION), (CLIENT, *names), strict=True))
 
 
+def client_lane_name(kinds_and_targets: Iterable[tuple[str, str]]) -> str:
+    """Return what to call the client's lane, given a diagram's arrows. A SYN to it means that it has a server."""
+    return "outside" if ("SYN", CLIENT) in kinds_and_targets else CLIENT
+
+
 def format_packets(record: dict[str, Any]) -> list[str]:
     """Return the packets of one run's diagram as lines of text."""
     lines: list[str] = []
     names = lane_names(record)
-    if any((arrow["kind"], arrow["to"]) == ("SYN", CLIENT) for arrow in record["arrows"]):
-        names[CLIENT] = "outside"  # that lane has a server too
+    names[CLIENT] = client_lane_name((arrow["kind"], arrow["to"]) for arrow in record["arrows"])
     if record["arrows"]:
         width = max(5, *(len(arrow["interface"]) for arrow in record["arrows"]))
         lines.append(f"packets ({record['packets']} captured):")

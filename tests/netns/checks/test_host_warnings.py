@@ -139,7 +139,7 @@ def test_apply_and_compile_print_the_summary(pod):
     text = "apiVersion: meshnet/v1\nkind: Interception\ninbound: {ports: [9000]}\noutbound: {ports: [80, 443]}\n"
     for arguments in (("apply", "-", "--netns", pod.name), ("compile", "-")):
         result = commands.meshnet(*arguments, "-o", "json", text=text)
-        assert set(result.data["summary"]) <= set(result.err_lines) and "including SSH" in result.data["summary"][0]
+        assert set(result.data["summary"]) <= set(result.err_lines) and "port 15001" in result.data["summary"][0]
         assert any("outbound.ports" in warning for warning in result.data["warnings"])
 
 

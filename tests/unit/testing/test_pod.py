@@ -7,8 +7,9 @@ import pytest
 
 from meshnet.core.model.errors import SpecError, UsageError
 from meshnet.core.model.spec import Spec
+from meshnet.lab.diagram.arrows import Arrow
 from meshnet.testing import from_client, from_pod
-from meshnet.testing.pod import Pod
+from meshnet.testing.pod import CallResult, Pod, _format_packets_and_counters
 
 
 def test_spec_errors_are_shown_in_full() -> None:
@@ -76,3 +77,13 @@ def test_a_spec_may_be_a_path_and_errors_name_its_line(tmp_path):
 def test_a_host_spec_is_refused():
     with pytest.raises(UsageError, match="only kind: Interception"):
         Pod.apply(object.__new__(Pod), "kind: Host\nrouting: {returnPath: true}")
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "lanes"),
+    [("sidecar", "client", "sidecar > outside"), ("client", "sidecar", "client > sidecar")],
+)
+def test_a_remote_server_has_the_name_that_the_lab_gives_it(source: str, target: str, lanes: str) -> None:
+    syn = Arrow(0.0, source, target, "eth0", "SYN", "SYN")
+    line, _counters = _format_packets_and_counters(CallResult("direct", "", packets=(syn,)))
+    assert lanes in line

@@ -2,6 +2,7 @@
 
 import pytest
 
+import meshnet
 from meshnet.cli.main import run_command_line
 from meshnet.core.model.errors import SpecError
 from meshnet.core.spec.load import load_text
@@ -84,3 +85,18 @@ def test_the_istio_profile_keeps_its_loopback_address():
 def test_header_that_would_reach_the_application(fields, cause):
     text = f"{{apiVersion: meshnet/v1, kind: Interception, inbound: {{clientAddress: proxy-protocol, {fields}}}}}"
     assert [cause in line for line in raw_header_warnings(load_text(text, "spec"))] == [True] * bool(cause)
+
+
+@pytest.mark.parametrize(
+    ("fields", "warned_fields"),
+    [
+        ("sidecar: {uids: [0]}", ["sidecar.uids"]),
+        ("sidecar: {uids: [7, 0], gids: [0]}", ["sidecar.uids", "sidecar.gids"]),
+        ("sidecar: {gids: [0]}\noutbound: {mode: none}\ndns: {capture: all}", ["sidecar.gids"]),
+        ("sidecar: {uids: [0]}\noutbound: {mode: none}", []),
+        ("sidecar: {uids: [1337]}", []),
+    ],
+)
+def test_a_sidecar_with_the_ids_of_root(fields, warned_fields):
+    warnings = meshnet.compile(load_text(HEADER + fields, "spec")).warnings
+    assert [warning.split()[0] for warning in warnings if "counts as the proxy" in warning] == warned_fields
