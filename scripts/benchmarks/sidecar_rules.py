@@ -2,7 +2,8 @@
 
 Each rule set has its own pod. The client, Envoy and the server share one core, so that the kernel's work counts.
 Each round measures the pods briefly in a new order, and each result is the median of the rounds' ratios.
-Name ``tproxy`` or ``redirect`` to measure only that mode.
+Name ``tproxy`` or ``redirect`` to measure only that mode. In the table for TPROXY, the application sees its client's
+address, so that table also has meshnet's REDIRECT with ``originalSource``.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from meshnet.lab.testbed.servers import ADMIN_SOCKET, start_proxy
 from meshnet.proxy.envoy.bootstrap import options_from_spec
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from meshnet.core.kernel.netns import Namespace
     from meshnet.core.model.plan import BackendOption
 
@@ -44,6 +47,12 @@ RULE_SETS: dict[str, tuple[str, BackendOption, bool]] = {
     "meshnet, nftables, refuseClosedPorts": ("meshnet", "nftables", True),
 }
 """The profile, the backend and ``inbound.refuseClosedPorts``. The budget is for the default rules."""
+
+REDIRECT_WITH_SOURCE: dict[str, BackendOption] = {
+    "meshnet, iptables-nft, REDIRECT with originalSource": "iptables-nft",
+    "meshnet, nftables, REDIRECT with originalSource": "nftables",
+}
+"""The other way to keep the client's address. Istio has it only with TPROXY, so that is the baseline."""
 
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 JOBS = {
@@ -66,7 +75,14 @@ def run(rounds: int, *modes: str) -> bool:
 def measure(load_binary: str, mode: str, rounds: int) -> Samples:
     samples: Samples = defaultdict(list)
     with ExitStack() as stack:
-        clients = {name: start_pod(stack, load_binary, mode, *rules) for name, rules in RULE_SETS.items()}
+        clients = {}
+        for name, (profile, backend, refuses_closed_ports) in RULE_SETS.items():
+            inbound = {"mode": mode, "originalSource": mode == "tproxy", "refuseClosedPorts": refuses_closed_ports}
+            clients[name] = start_pod(stack, load_binary, profile, backend, inbound)
+        if mode == "tproxy":
+            for name, backend in REDIRECT_WITH_SOURCE.items():
+                inbound = {"mode": "redirect", "originalSource": True}
+                clients[name] = start_pod(stack, load_binary, "meshnet", backend, inbound)
         order = Random(0)
         for _ in range(rounds):
             for job, arguments in JOBS.items():
@@ -78,7 +94,7 @@ def measure(load_binary: str, mode: str, rounds: int) -> Samples:
 
 
 def start_pod(
-    stack: ExitStack, load_binary: str, mode: str, profile: str, backend: BackendOption, refuses_closed_ports: bool
+    stack: ExitStack, load_binary: str, profile: str, backend: BackendOption, inbound: Mapping[str, object]
 ) -> Namespace:
     """Start a pod with its rules, Envoy and server, and return its client's namespace."""
     network = stack.enter_context(Network((4,)))
@@ -88,7 +104,6 @@ def start_pod(
     network.route(pod, via={4: CLIENT})
     with client.entered():  # apart from Envoy's ports, or a clash would hang the run under Istio's rules
         Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("61000 65535")
-    inbound = {"mode": mode, "originalSource": mode == "tproxy", "refuseClosedPorts": refuses_closed_ports}
     fields = {"profile": profile, "families": ["ipv4"], "inbound": inbound}
     spec = meshnet.load({"apiVersion": "meshnet/v1", "kind": "Interception", **fields})
     with Session(pod.fd_ref, backend) as session:
@@ -108,12 +123,13 @@ def report(mode: str, samples: Samples) -> bool:
     """Print Istio's rates and the ratios to them, and return whether meshnet's are within the budget."""
     print(f"\n| {mode.upper()} | {' | '.join(JOBS)} |\n|---|{'---:|' * len(JOBS)}")
     is_within_budget = True
-    for name, (profile, _, refuses_closed_ports) in RULE_SETS.items():
+    with_budget = [name for name, (profile, _, refuses) in RULE_SETS.items() if profile == "meshnet" and not refuses]
+    for name in [*RULE_SETS, *(REDIRECT_WITH_SOURCE if mode == "tproxy" else ())]:
         cells = []
         for job in JOBS:
             baseline = samples[BASELINE, job]
             ratio = statistics.median(rate / base for rate, base in zip(samples[name, job], baseline, strict=True))
             cells.append(f"{statistics.median(baseline):,.0f}" if name == BASELINE else f"{ratio:.3f}")
-            is_within_budget &= profile == "istio" or refuses_closed_ports or ratio >= BUDGET
+            is_within_budget &= name not in with_budget or ratio >= BUDGET
         print(f"| {name} | {' | '.join(cells)} |")
     return is_within_budget
