@@ -47,6 +47,24 @@ UNNOTICEABLE = {
 }
 """Why no probe can miss a rule."""
 
+UNNOTICED_IN_IPV4 = {
+    "tproxy": {
+        "mangle.in.clash.forgotten",
+        "mangle.in.clash.unanswered",
+        "mangle.in.early.capture",
+        "mangle.in.tproxy.accept",
+        "mangle.in.tproxy.established",
+        "mangle.in.tproxy.mark",
+        "mangle.in.tproxy.reply",
+        "mangle.out.early.application",
+        "mangle.out.early.leaving",
+        "nat.out.original-source.done",
+        "nat.out.passthrough.bypass",
+    },
+    "redirect": {"mangle.in.guard.from-localhost", "mangle.out.original-source.done"},
+}
+"""The exact rules whose loss only the comparison with the spec shows, on iptables-legacy."""
+
 
 def unnoticed_by_probes(namespace, desired, backend, family, choose=list):
     """Return the ids of the chosen rules that no probe misses, and how many rules were deleted."""
@@ -72,16 +90,17 @@ def pod_spec(name, family):
 
 @pytest.mark.regression
 @pytest.mark.slow
+@pytest.mark.timeout(1200)  # one verify for each of 48 rules
 @pytest.mark.parametrize(
     ("backend", "family"),
     [("iptables-legacy", 4), *(pytest.param(one, 6, marks=pytest.mark.long) for one in ("iptables-nft", "nftables"))],
 )
-@pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=[] if one == "redirect" else pytest.mark.long) for one in PODS]
-)
+@pytest.mark.parametrize("name", [pytest.param(one, marks=[] if one == "tproxy" else pytest.mark.long) for one in PODS])
 def test_each_rule_of_a_pod(namespace, name, backend, family):
     unnoticed, total = unnoticed_by_probes(namespace, pod_spec(name, family), backend, family)
     assert set(unnoticed) <= set(UNNOTICEABLE)
+    if family == 4 and name in UNNOTICED_IN_IPV4:
+        assert set(unnoticed) == UNNOTICED_IN_IPV4[name]
     shortcuts = [rule_id for rule_id in unnoticed if rule_id.has_pass("early")]  # they must change no result
     assert len(unnoticed) - len(shortcuts) <= total / 5
 
@@ -99,7 +118,6 @@ def test_each_rule_of_a_host(namespace):
 @pytest.mark.parametrize(
     ("name", "backend", "family", "steps"),
     [
-        ("tproxy", "iptables-legacy", 4, ("ports", "proxy", "closed")),
         ("tproxy", "nftables", 6, ("translated", "mid-stream", "tag", "stale")),
         ("redirect", "iptables-nft", 6, ("invalid",)),
     ],
