@@ -25,7 +25,7 @@ PROMPT = re.compile(r"(?m)^(?:(\w*)\$ (.*)|\^C)\n")
 PASSAGE = re.compile(r"(?m)^(?=\d+\. )|(?<=\n\n)(?=\S)")
 STEP_NUMBER = re.compile(r"^\d+\. ")
 COMMAND_IN_TEXT = re.compile(r"(sudo|ssh -N|docker|meshnet \w+) [^…]+")
-FILE_NAME = re.compile(r"\bas\s+`(\S+\.(?:yaml|cfg))`")
+FILE_NAME = re.compile(r"\bas\s+`(\S+\.(?:yaml|cfg|json))`")
 KEEPS_RUNNING = re.compile(r"meshnet (up|sidecar|unwrap) (?!.*--print)")
 REPORTS_STATE = re.compile(r"meshnet status|journalctl")
 SYNTHETIC_ADDRESS = r"\b198\.1[89]\.\d+\.\d+"
