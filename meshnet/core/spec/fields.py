@@ -100,12 +100,20 @@ CLIENT_ADDRESS = ScalarType(
 CAPTURE = ScalarType("dnsCapture", "a capture mode", "resolvers", scalars.choice("off", "resolvers", "all"))
 
 SIDECAR = (
-    Field("uids", ScalarList(UID, MAX_IDS), "User ids of the proxy. Their outbound traffic is never intercepted."),
-    Field("gids", ScalarList(GID, MAX_IDS), "Group ids of the proxy. Their outbound traffic is never intercepted."),
+    Field(
+        "uids",
+        ScalarList(UID, MAX_IDS),
+        "User ids of the proxy. Any process with one of them bypasses the outbound proxy and DNS capture.",
+    ),
+    Field(
+        "gids",
+        ScalarList(GID, MAX_IDS),
+        "Group ids of the proxy. Any process with one of them as its primary group counts as the proxy too.",
+    ),
     Field(
         "mark",
         SingleValue(MARK, optional=True),
-        "Packet mark that the proxy sets on its sockets, or null if it sets none. Must fit in marks.mask.",
+        "A packet mark that also identifies the proxy, which sets it with SO_MARK. Must fit in marks.mask.",
     ),
 )
 
@@ -114,7 +122,7 @@ INBOUND = (
         "mode",
         SingleValue(INBOUND_MODE),
         'How inbound traffic reaches the proxy. "redirect" rewrites the destination address, "tproxy" preserves it, '
-        'and "none" disables inbound interception.',
+        'and "none" disables inbound interception. The application can see its client in both modes.',
     ),
     Field(
         "port",
@@ -140,7 +148,8 @@ INBOUND = (
     Field(
         "tunnelPort",
         SingleValue(PORT, optional=True),
-        "The proxy's tunnel port, or null for none. Peers connect to it directly, so it is not intercepted.",
+        "The port on which the proxy accepts tunnels from other sidecars, as Istio's does. It is never intercepted. "
+        "Use null for none.",
     ),
     Field(
         "originalSource",
@@ -157,8 +166,9 @@ INBOUND = (
     Field(
         "ownPod",
         SingleValue(BOOL),
-        "Whether connections from the proxy to the pod's own addresses are intercepted as inbound traffic. Set it to "
-        "false if the proxy uses neither a mark nor a passthrough address to connect to the application.",
+        "Whether the proxy's calls to its own pod's address, as for a Service, go through the inbound listener. Set it "
+        "to false if the proxy connects to the application with neither the mark nor the passthrough address, or "
+        "every inbound connection loops.",
     ),
     Field(
         "clientAddress",
@@ -185,10 +195,10 @@ INBOUND = (
     Field(
         "validationPort",
         SingleValue(PORT, optional=True),
-        "Set this to 15002 for a pod with Istio's istio-validation container, or it never starts. The proxy user's "
-        "connections to this port on 127.0.0.6 or ::6 are then redirected to inbound.port. With 15002, meshnet also "
-        "assumes that the proxy is Istio's, and ignores the exclusions that Istio's rules ignore for own-pod "
-        "connections, DNS and guests.",
+        "A port for testing that the rules are loaded. The proxy user's connections to it on 127.0.0.6 or ::6 are "
+        "redirected to inbound.port. A pod with Istio's istio-validation container needs 15002, or it never starts. "
+        "That value also makes some exclusions work as in Istio. For example, outbound.excludeCidrs then no longer "
+        "exempts DNS queries.",
     ),
     Field(
         "refuseClosedPorts",
@@ -239,7 +249,8 @@ OUTBOUND = (
     Field(
         "ports",
         ScalarList(PORTS, MAX_PORTS),
-        "Destination ports to intercept even if the address is not in outbound.cidrs.",
+        "Destination ports to intercept even if the address is not in outbound.cidrs. To intercept only these ports, "
+        "also set outbound.cidrs to [].",
     ),
     Field(
         "excludePorts",
@@ -264,7 +275,8 @@ OUTBOUND = (
     Field(
         "loopbackCidr",
         SingleValue(LOOPBACK),
-        "The part of 127.0.0.0/8 that is treated as loopback. Traffic to it is only intercepted on loopbackPorts.",
+        "The part of 127.0.0.0/8 that stays direct even if outbound.cidrs lists 127.0.0.0/8. Only loopbackPorts "
+        "intercepts it.",
     ),
     Field(
         "loopbackPorts",
@@ -280,7 +292,7 @@ OUTBOUND = (
     Field(
         "users",
         ScalarList(USER, MAX_GROUPS, keyword="*"),
-        'Intercept only processes of these users. Use "*" for all, or [] to intercept only forwarded traffic.',
+        'Intercept only processes of these users. Use "*" for all, or [] to intercept only guests.',
     ),
     Field(
         "cgroups",
@@ -290,12 +302,12 @@ OUTBOUND = (
     Field(
         "originalSource",
         SingleValue(BOOL),
-        "Whether the server sees the address of a forwarded client instead of the proxy's. Implies routing.returnPath.",
+        "On a gateway: whether the server sees a guest's address instead of the proxy's. Implies routing.returnPath.",
     ),
     Field(
         "originalPort",
         SingleValue(BOOL),
-        "Whether the server also sees the TCP port of a forwarded client. Requires originalSource and tproxy mode.",
+        "Whether the server also sees the guest's TCP port. Requires originalSource and tproxy mode.",
     ),
 )
 
@@ -353,17 +365,25 @@ PASSTHROUGH = (
         "Some servers trust all of 127.0.0.0/8. For those, use an address that no host has, such as 192.0.2.6. meshnet "
         "adds it to the loopback interface, and drops packets that carry it on any other interface.",
     ),
-    Field("ipv6", SingleValue(PASSTHROUGH6), "The IPv6 equivalent. The default is not a loopback address."),
+    Field(
+        "ipv6",
+        SingleValue(PASSTHROUGH6),
+        "The same for IPv6, which has no loopback range. meshnet adds this address to the loopback interface.",
+    ),
 )
 
 MARKS = (
     Field(
-        "inbound", SingleValue(MARK), "Mark for TPROXY and originalSource. Must fit in marks.mask if either is used."
+        "inbound",
+        SingleValue(MARK),
+        "Routes a packet to the proxy, through routing.table. For originalSource, the proxy sets it on its connection "
+        "to the application. Must fit in marks.mask if tproxy or originalSource is used.",
     ),
     Field(
         "outbound",
         SingleValue(MARK),
-        "Mark for inbound.mode tproxy and outbound.otherwise reject. Must fit in marks.mask if either is used.",
+        "Used only inside the rules, by inbound.mode tproxy and outbound.otherwise reject. Must fit in marks.mask if "
+        "either is used.",
     ),
     Field(
         "mask",
@@ -373,7 +393,7 @@ MARKS = (
     Field(
         "connection",
         SingleValue(MARK),
-        "Connection mark for outbound.mode tproxy and routing.replyMacs, and packet mark for "
+        "Used only inside the rules, by outbound.mode tproxy, routing.replyMacs and "
         "inbound.refuseClosedPorts. Must fit in marks.mask if one of them is used.",
     ),
 )
@@ -382,13 +402,13 @@ ROUTING = (
     Field(
         "table",
         SingleValue(TABLE),
-        "Routing table for the local route that tproxy mode and inbound.originalSource require.",
+        "The routing table that delivers packets with marks.inbound locally, for tproxy and inbound.originalSource.",
     ),
     Field(
         "returnPath",
         SingleValue(BOOL),
-        "Whether replies reach a proxy on this host that connects from its clients' addresses, as nginx does with "
-        "proxy_bind transparent.",
+        "For a front proxy on this host that connects from its clients' addresses, as nginx does with proxy_bind "
+        "transparent: whether to deliver the backend servers' replies to it.",
     ),
     Field(
         "replyVia",
@@ -432,11 +452,20 @@ FIELDS = (
     Field(
         "passthrough",
         Section(Passthrough, PASSTHROUGH),
-        "Source addresses that identify a connection as already proxied.",
+        "The addresses from which the proxy connects to the application, if it doesn't use the client's.",
     ),
-    Field("marks", Section(Marks, MARKS), "Packet and connection marks, hexadecimal or decimal."),
+    Field(
+        "marks",
+        Section(Marks, MARKS),
+        "Packet and connection marks. Change them if another program in the pod uses the same bits.",
+    ),
     Field("routing", Section(Routing, ROUTING), "Policy routing."),
-    Field("dropInvalid", SingleValue(BOOL), "Whether to drop packets whose conntrack state is INVALID."),
+    Field(
+        "dropInvalid",
+        SingleValue(BOOL),
+        "Whether to drop arriving packets whose conntrack state is INVALID. In redirect mode, such a packet can reset "
+        "a connection.",
+    ),
     Field(
         "enrol",
         SingleValue(ENROL),

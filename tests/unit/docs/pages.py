@@ -48,3 +48,22 @@ def init_commands() -> list[tuple[str, str]]:
         for line in text.splitlines()
         if line.startswith("meshnet-init ") and ("--print-spec" in line or "--help" in line)
     ]
+
+
+def table_rows(reference: str, *columns: str) -> list[dict[str, str]]:
+    """Return the rows of a reference page's tables that have these columns. Each also has its "line" and "heading"."""
+    rows = []
+    heading = ""
+    titles: list[str] = []
+    text = (ROOT / "docs" / "reference" / f"{reference}.md").read_text(encoding="utf-8")
+    for number, line in enumerate(text.splitlines(), 1):
+        cells = [cell.strip() for cell in line.split("|")[1:-1]]
+        if line.startswith("#"):
+            heading = line
+        if not line.startswith("|"):
+            titles = []
+        elif not titles:
+            titles = cells
+        elif set(columns) <= set(titles) and cells[0] != "---":
+            rows.append({"line": str(number), "heading": heading, **dict(zip(titles, cells, strict=True))})
+    return rows
