@@ -94,6 +94,7 @@ class FakeSession:
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
     monkeypatch.setattr(api, "Session", FakeSession)
+    monkeypatch.setattr(api, "may_be_host", lambda _namespace: False)
     monkeypatch.setattr("meshnet.checks.table.CHECKS", ())
     monkeypatch.setattr("meshnet.core.kernel.netfilter.nft_outline.read_outlines", lambda: ())
     monkeypatch.setattr(api, "with_connections", lambda changes, *_, **__: changes)
