@@ -580,18 +580,21 @@ def test_explain(reader):
 def test_meshnet_init(reader):
     reader.save("/run/bin/meshnet-init", f'#!/bin/sh\nexec {shlex.join(MESHNET_INIT)} "$@"\n')
     reader.output("chmod +x /run/bin/meshnet-init")
+    reader.output("ip netns add pod && ip -n pod link set lo up")  # the router has SSH, so it would get a warning
+    list_rules = "ip netns exec pod iptables-save"
     with following("meshnet-init", reader) as page:
         command = typed_commands(page.take("meshnet-init -p"))[0][0].removesuffix(" --print-spec")
+        command = f"ip netns exec pod {command}"
         page.take("preview the rules")
         assert "ISTIO_INBOUND" in reader.output(f"{command} {page.code('--dry-run')}")
-        assert reader.output("iptables-save") == ""
+        assert reader.output(list_rules) == ""
         page.take("Check the container's log")
         command = command.replace("REDIRECT", "TPROXY")
         assert "warning: in TPROXY mode" in reader.output(command)
-        assert "ISTIO_INBOUND" in reader.output("iptables-save")
+        assert "ISTIO_INBOUND" in reader.output(list_rules)
         page.take("To fix those bugs")
         assert "warning" not in reader.output(f"{command} {page.code('--profile meshnet')}")
-        rules = reader.output("iptables-save")
+        rules = reader.output(list_rules)
         assert "MESHNET_INBOUND" in rules and "ISTIO_INBOUND" not in rules
 
 
