@@ -209,6 +209,7 @@ MODULES = {
     ("probe", "diagnosis.observe"): "envoy_admin host",
     ("probe", "probe.cases"): "captures clash conditions flows layout samples subject",
     ("probe", "probe.checks"): "settings=interface_settings",
+    ("probe", "probe.first_packets"): "live=by_tracing verify=with_listeners verify_traced=traced_batches",
     ("probe", "probe.traffic"): "cgroup_socket client craft frames sink testbed=network",
     ("proxy.dns", "proxy.dns"): "forward=channels",
     ("proxy.egress", "core.model"): "packed_domains",

@@ -27,9 +27,8 @@ from meshnet.host.user_files import File, SpecInput
 from meshnet.probe import trace as tracing
 from meshnet.probe.alignment import align
 from meshnet.probe.pod_ids import using_ids_of
-from meshnet.probe.results import combine
+from meshnet.probe.results import Verification, combine
 from meshnet.probe.trace import LivePacket, TraceResult
-from meshnet.probe.verify import Verification
 
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
 _FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from meshnet.core.compiler.pipeline import resolve
+from meshnet.api.verifier import Verifier
 from meshnet.core.model.cidr import Family, format_address
 from meshnet.core.model.layout import table
 from meshnet.core.model.spec import Inbound, Sidecar, Spec
@@ -21,8 +21,8 @@ from meshnet.lab.testbed.network import kernel_families
 from meshnet.lab.testbed.process import start_application
 from meshnet.lab.testbed.servers import ProxyKind
 from meshnet.lab.testbed.topology import ADDRESSES, FAMILIES, Layout, Topology
+from meshnet.probe.results import ProbeResult
 from meshnet.probe.traffic.craft import can_probe as can_probe
-from meshnet.probe.verify import ProbeResult, verify
 from meshnet.proxy.envoy.bootstrap import EnvoyOptions
 from meshnet.proxy.settings import settings_from_spec
 
@@ -201,9 +201,8 @@ def _measure_setup(
     if spec is not None:
         with Session(pod.fd_ref, backend) as session:
             session.apply(spec)
-            resolved_spec, families = resolve(spec, session.facts)
             if can_probe() and uid is not None:
-                probes = verify(session.namespace, resolved_spec, families, peer=topology.client).probes
+                probes = Verifier(session, spec, peer=None, progress=lambda *_: None).run().probes
     with contextlib.ExitStack() as stack:
         stack.enter_context(start_application(pod, uid=uid, gid=uid, families=topology.families))
         if spec is None:

@@ -23,9 +23,9 @@ from meshnet.core.rules.walk import final_target
 from meshnet.probe.cases.flows import Probe
 from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.outcome_kind import Outcome, OutcomeKind, misrouted, not_sent
+from meshnet.probe.results import ProbeResult, probe_result
 from meshnet.probe.trace import MatchedRule, event_table, find_chain, find_target, matched_rules, redirect_port
 from meshnet.probe.traffic import sink
-from meshnet.probe.verify import ProbeResult, probe_result
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from meshnet.core.model.rule_id import RuleId
 from meshnet.probe.findings import Findings
@@ -16,6 +17,9 @@ from meshnet.probe.findings import UntouchedRule as UntouchedRule
 from meshnet.probe.report import ONWARD_LEGS as ONWARD_LEGS
 from meshnet.probe.report import SYMPTOMS as SYMPTOMS
 from meshnet.probe.report import first_line, format_report
+
+if TYPE_CHECKING:
+    from meshnet.probe.cases.flows import Probe
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +45,14 @@ class Verification(Findings):
     def text(self, *, verbose: bool) -> str:
         """Return the report. Only ``verbose`` lists the probes that passed, and the rules that none proves."""
         return format_report(self, verbose=verbose)
+
+
+def probe_result(probe: Probe, outcome: str) -> ProbeResult:
+    """Return the result of a probe that had this outcome."""
+    predicted = probe.predicted
+    return ProbeResult(
+        probe.name, probe.flow, predicted.disposition, predicted.reason, outcome, "", predicted.spec, predicted.port
+    )
 
 
 def merge(*parts: Verification) -> Verification:

@@ -7,7 +7,8 @@ import struct
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Family, parse_address
+from meshnet.core.model.errors import InvalidValue
 
 SO_ORIGINAL_DST = 80
 """linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST in linux/netfilter_ipv6/ip6_tables.h is the same number."""
@@ -110,3 +111,12 @@ def choose_destination(
     if is_for_this_pod and destination.port in sidecar_ports:  # forwarding it would cause an endless loop
         return None
     return destination
+
+
+def literal_endpoint(host: str, port: int) -> Endpoint | None:
+    """Return the endpoint, or None if ``host`` is a name."""
+    try:
+        parse_address(host)
+    except InvalidValue:
+        return None
+    return Endpoint(host, port)

@@ -15,12 +15,12 @@ from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.spec import Spec
 from meshnet.host.health.supervised import connect_workers
 from meshnet.probe.checks.own_proxy import check_proxy
+from meshnet.probe.first_packets.by_tracing import UNREACHED, verify_by_tracing
+from meshnet.probe.first_packets.with_listeners import verify_with_listeners
 from meshnet.probe.listen import ListenerConfig
-from meshnet.probe.live import UNREACHED, verify_by_tracing
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.results import ProbeResult, SkippedCheck, Verification, merge, noting
-from meshnet.probe.verify import verify as verify_with_listeners
-from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION
+from meshnet.proxy.wire.dry_run import DRY_RUN_VERSION
 
 
 class FirstPackets(NamedTuple):

@@ -18,8 +18,8 @@ from meshnet.core.model.proxy_address import parse_proxy_url
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.samples import sample
 from meshnet.probe.traffic.veths import first_outside_address
-from meshnet.proxy.egress.dry_runs import DIRECT, REJECTED, Question, list_digest
-from meshnet.proxy.upstream.quick_connect import literal_endpoint
+from meshnet.proxy.original_destination import literal_endpoint
+from meshnet.proxy.wire.dry_run import DIRECT, REJECTED, Question, list_digest
 
 UNLISTED_NAME = "probe.meshnet.example"
 USUAL_PORT = 443

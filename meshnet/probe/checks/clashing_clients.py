@@ -19,12 +19,12 @@ from meshnet.core.model.flow import Flow
 from meshnet.core.model.intent import Intent
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.samples import FIRST_APP_ID, return_path_senders
+from meshnet.probe.results import ProbeResult
 from meshnet.probe.traffic import sink
 from meshnet.probe.traffic.cgroup_socket import own_cgroup
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.connections import open_socket, readable
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import ProbeResult
 
 BACKEND_PROBE = "port clash: direct client from the proxy's port"
 REDIRECT_PROBE = "port clash: one source port redirected twice"

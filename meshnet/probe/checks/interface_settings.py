@@ -14,8 +14,8 @@ from meshnet.core.model.spec import Routing
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
 from meshnet.probe.outcome_kind import Outcome, OutcomeKind
+from meshnet.probe.results import ProbeResult
 from meshnet.probe.traffic.network import first_outside_address, has_strict_rp_filter
-from meshnet.probe.verify import ProbeResult
 from meshnet.simulate.tproxy_path import tproxy_stops
 
 

@@ -20,12 +20,11 @@ from meshnet.probe.cases.flows import MAIN_LINK, Probe
 from meshnet.probe.checks.reused_ports import CASES, PortUser, converse
 from meshnet.probe.listen import ListenerConfig, Listeners, make_transparent
 from meshnet.probe.outcome_kind import Outcome, kind_of
-from meshnet.probe.results import ProbeResult, SkippedCheck
+from meshnet.probe.results import ProbeResult, SkippedCheck, probe_result
 from meshnet.probe.traffic import connections
 from meshnet.probe.traffic.client import open_as_sender
 from meshnet.probe.traffic.connections import ConnectionFault
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import probe_result
 
 LEFT_ALONE = Prediction("direct", "enrol")
 MID_STREAM_RULES = {("in", "tproxy"): ["mangle.in.tproxy.mid-stream"]}

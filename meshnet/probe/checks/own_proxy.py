@@ -19,9 +19,9 @@ from meshnet.core.model.text import printable
 from meshnet.probe.cases.proxied import TREATMENTS, DryRun, GroupCases
 from meshnet.probe.outcome_kind import misrouted
 from meshnet.probe.results import ProbeResult, SkippedCheck, Verification
-from meshnet.proxy.egress.dry_runs import DIRECT, MAX_MESSAGE_BYTES, REJECTED, Answer
 from meshnet.proxy.local_addresses import locate
-from meshnet.proxy.upstream.quick_connect import literal_endpoint
+from meshnet.proxy.original_destination import literal_endpoint
+from meshnet.proxy.wire.dry_run import DIRECT, MAX_MESSAGE_BYTES, REJECTED, Answer
 
 ANSWER_SECONDS = 10.0
 MAX_TEXT = 300

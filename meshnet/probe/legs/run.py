@@ -29,10 +29,9 @@ from meshnet.probe.legs.reply_route import find_wrong_turn
 from meshnet.probe.legs.scene import Scene
 from meshnet.probe.listen import ListenerConfig, Listeners
 from meshnet.probe.outcome_kind import OutcomeKind, kind_of
-from meshnet.probe.results import ProbeResult, SkippedCheck, Verification
+from meshnet.probe.results import ProbeResult, SkippedCheck, Verification, probe_result
 from meshnet.probe.traffic import sink
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import probe_result
 
 PATIENCE_SECONDS = 0.25
 SHORT_PATIENCE_SECONDS = 0.06

@@ -12,9 +12,9 @@ from contextlib import ExitStack
 
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import Family
+from meshnet.probe.first_packets.with_listeners import POLL_SECONDS, REPLY_TIMEOUT_SECONDS
 from meshnet.probe.listen import ADDRESS_FAMILY
 from meshnet.probe.outcome_kind import not_sent
-from meshnet.probe.verify import POLL_SECONDS, REPLY_TIMEOUT_SECONDS
 
 Endpoint = tuple[str, int]
 

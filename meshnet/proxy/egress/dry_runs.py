@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import json
 import os
 import socket
@@ -31,9 +30,8 @@ from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.sender_routes import Origin
 from meshnet.core.model.decision import decide_query
 from meshnet.core.model.errors import NotAllowed
-from meshnet.core.model.name_policy import Domains, DomainUnion, SenderGroup
+from meshnet.core.model.name_policy import SenderGroup
 from meshnet.core.model.own_proxy import DNS_PORT
-from meshnet.core.model.packed_domains import PackedDomains
 from meshnet.core.model.ports import Transport
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.dns.synthetic_addresses import NameTable
@@ -44,65 +42,16 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender, SenderRouting
 from meshnet.proxy.upstream.quick_connect import literal_endpoint
 from meshnet.proxy.way_out import WayOut
-
-DRY_RUN_VERSION = 1
-MAX_MESSAGE_BYTES = 8192
-REJECTED = "rejected"
-DIRECT = "relayed directly"
-
-
-class Question(NamedTuple):
-    """A connection from ``client`` that reached ``proxy_port``. It is to ``address``, or to a ``name`` that has it.
-
-    With ``is_lookup``, the client only asks the resolver at ``address`` for the name. With ``rule``, the answer is the
-    ``list_digest`` of that rule. A local client has a ``uid``, and another one the interface of its ``arrival``.
-    """
-
-    proxy_port: int
-    client: str
-    uid: int
-    arrival: str
-    address: str
-    port: int
-    transport: Transport
-    name: str = ""
-    is_lookup: bool = False
-    rule: str = ""
-
-
-class Answer(NamedTuple):
-    """The result of a dry run.
-
-    The onward socket is bound to ``device``. Or there is none, because of a ``refusal`` or for lack of a route.
-    """
-
-    route: str
-    device: str = ""
-    refusal: str = ""
-    routing_error: str = ""
-
-
-def _parse_question(message: bytes) -> Question:
-    """Decode a question from ``verify``. Raises ValueError for any other message."""
-    fields = json.loads(message)
-    match fields:
-        case [int(), str(), int(), str(), str(), int(), "tcp" | "udp", str(), bool(), str()]:
-            return Question._make(fields)
-    raise ValueError("not a question for a dry run")
-
-
-def list_digest(group: SenderGroup, label: str) -> str:
-    """Return a short text that changes with any of a rule's domains."""
-    parts = [_content(rule.domains) for rule in group.rules_with_domains if rule.label == label]
-    return f"list {hashlib.sha256(repr(parts).encode()).hexdigest()[:12]}"
-
-
-def _content(domains: Domains) -> object:
-    if isinstance(domains, DomainUnion):
-        return list(map(_content, domains.parts))
-    if isinstance(domains, PackedDomains):
-        return domains.digest, domains.subdomains
-    return sorted(cast("frozenset[str]", domains))
+from meshnet.proxy.wire.dry_run import (
+    DIRECT,
+    MAX_MESSAGE_BYTES,
+    REJECTED,
+    Answer,
+    Question,
+    list_digest,
+    parse_question,
+)
+from meshnet.proxy.wire.dry_run import DRY_RUN_VERSION as DRY_RUN_VERSION
 
 
 class DryRuns:
@@ -141,7 +90,7 @@ class DryRuns:
         if message.startswith(SUSPEND_REQUEST):
             self._router.plan.suspend(int(message.removeprefix(SUSPEND_REQUEST)))
             return True
-        return await self._answer(_parse_question(message))
+        return await self._answer(parse_question(message))
 
     async def _answer(self, question: Question) -> Answer:
         group = self._router.plan.group_of(question.proxy_port, question.client)

@@ -11,9 +11,8 @@ import socket
 import time
 from collections.abc import Callable
 
-from meshnet.core.model.cidr import parse_address
-from meshnet.core.model.errors import InvalidValue
 from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.original_destination import literal_endpoint as literal_endpoint
 from meshnet.proxy.poller import Poller
 from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.connections import Connection
@@ -25,15 +24,6 @@ SWEEP_SECONDS = 1.0
 
 
 @functools.lru_cache(maxsize=64)
-def literal_endpoint(host: str, port: int) -> Endpoint | None:
-    """Return the endpoint, or None if ``host`` is a name."""
-    try:
-        parse_address(host)
-    except InvalidValue:
-        return None
-    return Endpoint(host, port)
-
-
 class QuickConnects:
     """The attempts that are under way. Each sets ``connection.upstream``, and ends with one call of its ``done``."""
 

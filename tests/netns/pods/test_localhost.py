@@ -19,8 +19,8 @@ from meshnet.core.spec.load import load_text
 from meshnet.init.flags import build_spec, parse_settings
 from meshnet.lab.testbed.client import Endpoints, HttpConnection
 from meshnet.lab.testbed.process import start_application, start_sidecar
+from meshnet.probe.first_packets.with_listeners import verify_with_listeners as verify
 from meshnet.probe.traffic import craft
-from meshnet.probe.verify import verify
 from meshnet.proxy.settings import settings_from_spec
 from tests.netns.rigging.pods import CLIENT, LOOPBACK, POD
 from tests.netns.rigging.shell import run

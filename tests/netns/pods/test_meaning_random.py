@@ -13,8 +13,8 @@ from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
+from meshnet.probe.first_packets.with_listeners import verify_with_listeners as verify
 from meshnet.probe.legs.leg import LegKind
-from meshnet.probe.verify import verify
 from tests.netns.rigging.pods import Scratch
 from tests.strategies import SLOW, specs
 

@@ -12,7 +12,7 @@ from meshnet.core.kernel import links
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.errors import BusyError, UsageError
 from meshnet.core.reconciler.session import Session
-from meshnet.probe.verify import verify
+from meshnet.probe.first_packets.with_listeners import verify_with_listeners as verify
 from tests.netns.rigging import foreign
 from tests.netns.rigging.pods import INET
 from tests.netns.rigging.shell import run
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from meshnet.core.kernel.netns import Namespace
     from meshnet.core.model.spec import Spec
-    from meshnet.probe.verify import Verification
+    from meshnet.probe.results import Verification
     from tests.netns.rigging.pods import Pod, Scratch
 
 BACKENDS = ("iptables-nft", "iptables-legacy", "nftables")

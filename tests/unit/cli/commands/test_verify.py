@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshnet import api
-from meshnet.probe.verify import ProbeResult, Verification
+from meshnet.probe.results import ProbeResult, Verification
 from tests.unit.cli.invocation import parse_json
 from tests.unit.simulate.pods import inbound_flow
 

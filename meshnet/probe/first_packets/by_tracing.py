@@ -18,14 +18,13 @@ from meshnet.probe.cases import closed_ports
 from meshnet.probe.cases.flows import MAIN_LINK, Probe
 from meshnet.probe.cases.strays import skipped_strays
 from meshnet.probe.cases.subject import Subject
+from meshnet.probe.first_packets.traced_batches import trace_probes
 from meshnet.probe.listen import ListenerConfig, Listeners
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.outcomes import Judge
-from meshnet.probe.results import Skipped, SkippedCheck
+from meshnet.probe.results import ProbeResult, Skipped, SkippedCheck, SkippedInterface, Verification
 from meshnet.probe.traffic import craft
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import ProbeResult, SkippedInterface, Verification
-from meshnet.probe.verify_traced import trace_probes
 
 UNREACHED = "another rule decides first, or no probe can have its name, interface, address or cgroup"
 

@@ -14,11 +14,11 @@ from meshnet.core.model.cidr import Family, format_address
 from meshnet.core.model.flow import Flow
 from meshnet.probe.cases.flows import Probe
 from meshnet.probe.outcomes import Judge
+from meshnet.probe.results import ProbeResult
 from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS
 from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import ProbeResult
 
 BATCH_SIZE = 64
 """How many packets to trace at once. Each causes about ten events, and the kernel drops events if its buffer fills."""

@@ -25,6 +25,7 @@ from meshnet.probe.results import ProbeResult as ProbeResult
 from meshnet.probe.results import SkippedInterface as SkippedInterface
 from meshnet.probe.results import UntouchedRule as UntouchedRule
 from meshnet.probe.results import Verification as Verification
+from meshnet.probe.results import probe_result as probe_result
 from meshnet.probe.traffic import craft
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.frames import Segment, parse_frame
@@ -60,7 +61,7 @@ ETH_P_ALL = 3
 MAX_FRAMES_PER_POLL = 20_000
 
 
-def verify(
+def verify_with_listeners(
     pod: Namespace,
     spec: Spec,
     families: tuple[Family, ...],
@@ -89,6 +90,9 @@ def verify(
         return Verification(results, (*skipped, *skipped_strays(testbed, strays)))
 
 
+verify = verify_with_listeners  # deprecated
+
+
 def _run_with_listeners(
     testbed: ProbeTestbed,
     families: tuple[Family, ...],
@@ -108,13 +112,6 @@ def _run_with_listeners(
         finally:
             run.close()
         return run.results()
-
-
-def probe_result(probe: Probe, outcome: str) -> ProbeResult:
-    predicted = probe.predicted
-    return ProbeResult(
-        probe.name, probe.flow, predicted.disposition, predicted.reason, outcome, "", predicted.spec, predicted.port
-    )
 
 
 def _application_ports(probes: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:

@@ -4,7 +4,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from meshnet.probe.cases.flows import generate_probes
-from meshnet.probe.verify import (
+from meshnet.probe.first_packets.with_listeners import (
     MAX_PORT,
     MIN_PORT,
     PORTS_PER_SECOND,
