@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from meshnet.api.verify_stages.conclusions import add_advice, overrule_deductions
 from meshnet.api.verify_stages.connections import make_connections
 from meshnet.api.verify_stages.coverage import SIMULATED_LEGS as SIMULATED_LEGS
+from meshnet.api.verify_stages.earlier_pods import as_its_writer_read_it
 from meshnet.api.verify_stages.probes import send_probes
 from meshnet.api.verify_stages.programs import examine_programs
 from meshnet.api.verify_stages.rules import NO_CLASH_RULES as NO_CLASH_RULES
@@ -30,7 +32,7 @@ STAGES: dict[str, Callable[[Target], Verification]] = {
     "rules": check_rules,  # the kernel's rules and routes are the spec's
     "probes": send_probes,  # they carry a proxy that follows the spec
     "programs": examine_programs,  # the running proxy and application don't contradict it
-    "connect": make_connections,  # traffic gets through, and the application sees this address
+    "connect": make_connections,  # real traffic gets through, and fares no worse than without the proxy
 }
 
 
@@ -47,10 +49,12 @@ class Verifier:
 
     def run(self) -> Verification:
         with using_ids_of(self.session.namespace):
-            target = Target(self.session, self.spec, self.origin, self.peer, self.progress, self.ports)
+            spec = as_its_writer_read_it(self.session, self.spec)
+            target = Target(self.session, spec, self.origin, self.peer, self.progress, self.ports)
             parts = [_run_stage(name, target) for name in STAGES]
         record_probes(self.session, target.counters_before)
-        return merge(Verification(backend=self.session.backend, notices=tuple(target.notices)), *parts)
+        result = merge(Verification(backend=self.session.backend, notices=tuple(target.notices)), *parts)
+        return add_advice(target, overrule_deductions(result))
 
 
 def _run_stage(name: str, target: Target) -> Verification:

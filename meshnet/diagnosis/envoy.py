@@ -14,6 +14,7 @@ from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
+from meshnet.diagnosis.envoy_filters import FilterChain, ListenerFilters, chain_configs, parse_chain, parse_filters
 from meshnet.diagnosis.mutual_tls import MutualTls, parse_plain_services, parse_ports
 
 MAX_LISTENERS = 1000
@@ -65,6 +66,7 @@ class EnvoyListener:
     # Only verify needs these, so snapshots leave them out.
     has_socket_marks: bool = field(default=False, compare=False)  # a cluster sets SO_MARK itself
     demands_header: bool = field(default=False, compare=False)  # it closes a connection without a PROXY header
+    filters: ListenerFilters = field(default=ListenerFilters(), compare=False)
 
     @property
     def is_for_captures(self) -> bool:
@@ -106,12 +108,15 @@ def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
 
 def _parse_listeners(document: Any) -> Iterator[EnvoyListener]:
     """Yield a listener for each IP address. Internal listeners and those on Unix sockets have none."""
-    clusters = {config.get("name"): _parse_cluster(config) for config in _cluster_configs(document)}
+    default_bind = _bootstrap(document).get("cluster_manager", {}).get("upstream_bind_config", {})
+    clusters = {config.get("name"): _parse_cluster(config, default_bind) for config in _cluster_configs(document)}
     plain_services = parse_plain_services(_cluster_configs(document), _pod_namespace(document))
     # Istio has an unbound listener for each Service, which must not push the bound ones past the limit.
     for config in sorted(_listener_configs(document), key=lambda config: config.get("bind_to_port") is False):
         names = dict.fromkeys(name for name in find_values(config, "cluster") if isinstance(name, str))
         listener = _parse_listener(config, [clusters[name] for name in names if name in clusters])
+        chains = (_parse_chain(chain, clusters) for chain in chain_configs(config))
+        listener = replace(listener, filters=parse_filters(config, chains))
         if listener.original_destination and (ports := parse_ports(config)):
             listener = replace(listener, mutual_tls=MutualTls(ports, plain_services))
         for entry in (config, *config.get("additional_addresses", ())):
@@ -121,10 +126,14 @@ def _parse_listeners(document: Any) -> Iterator[EnvoyListener]:
                 yield replace(listener, address=text, port=_port(address), transport=transport)
 
 
+def _bootstrap(document: Any) -> Any:
+    bootstraps = (section["bootstrap"] for section in document.get("configs", ()) if "bootstrap" in section)
+    return next(bootstraps, document)
+
+
 def _pod_namespace(document: Any) -> str:
     """Return the Kubernetes namespace that Istio's agent has written into the bootstrap, or ""."""
-    bootstraps = (section["bootstrap"] for section in document.get("configs", ()) if "bootstrap" in section)
-    node = next(bootstraps, document).get("node", {})
+    node = _bootstrap(document).get("node", {})
     return str(node.get("metadata", {}).get("NAMESPACE", ""))
 
 
@@ -141,10 +150,11 @@ class _Cluster:
     endpoints: list[tuple[str, int]]
     passthrough: bool
     sets_mark: bool
+    has_servers: bool
 
 
-def _parse_cluster(config: dict[str, Any]) -> _Cluster:
-    bind = config.get("upstream_bind_config", {})
+def _parse_cluster(config: dict[str, Any], default_bind: dict[str, Any]) -> _Cluster:
+    bind = config.get("upstream_bind_config", default_bind)
     sources = [bind.get("source_address", {}), *(extra["address"] for extra in bind.get("extra_source_addresses", ()))]
     endpoints = list(find_values(config.get("load_assignment"), "socket_address"))
     options = [(str(option.get("level")), str(option.get("name"))) for option in bind.get("socket_options", ())]
@@ -153,7 +163,15 @@ def _parse_cluster(config: dict[str, Any]) -> _Cluster:
         _ip_endpoints(endpoints),
         passthrough=config.get("type") == "ORIGINAL_DST",
         sets_mark=SO_MARK in options,
+        has_servers=bool(endpoints) or config.get("type") == "EDS" or "cluster_type" in config,
     )
+
+
+def _parse_chain(chain: dict[str, Any], clusters: dict[Any, _Cluster]) -> FilterChain:
+    names = [name for key in ("cluster", "name") for name in find_values(chain.get("filters"), key)]
+    used = [clusters[name] for name in names if isinstance(name, str) and name in clusters]
+    to_original = [cluster.passthrough for cluster in used]
+    return parse_chain(chain, to_original=to_original, has_servers=any(cluster.has_servers for cluster in used))
 
 
 def _ip_endpoints(addresses: list[dict[str, Any]]) -> list[tuple[str, int]]:

@@ -9,7 +9,7 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.flow import Disposition, Flow
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.probe.outcome_kind import OutcomeKind, kind_of
-from meshnet.probe.stage_results import ConnectionResult, ProgramFault, StageResult, Status
+from meshnet.probe.stage_results import Cause, ConnectionResult, ProgramFault, StageResult, Status
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,9 @@ class Findings:
     ``rules_unproven`` could be missing without failing a probe. ``rules_missing`` has
     the ids of the rules that the kernel has lost, and ``routes_missing`` the lost policy rules and routes.
     ``has_stand_ins`` says that test listeners took the place of a proxy that isn't running.
-    ``program_faults`` has what the running programs do against the spec, and ``connections`` the real connections.
+    ``program_faults`` has what the running programs do against the spec.
+    ``attempts`` has every real connection, and ``connections`` the one that decides for each port.
+    ``causes`` are settings that explain a failure, and ``doctor_command`` looks for the cause of one that has no fix.
     ``mismatch`` names a packet that a pod's rules treat differently from the spec.
     """
 
@@ -122,11 +124,14 @@ class Findings:
     connections: tuple[ConnectionResult, ...] = ()
     stages: tuple[StageResult, ...] = ()
     mismatch: str = ""
+    attempts: tuple[ConnectionResult, ...] = ()
+    causes: tuple[Cause, ...] = ()
+    doctor_command: str = ""
 
     def has_failures(self) -> bool:
         if self.rules_missing or self.routes_missing or self.program_faults or self.mismatch:
             return True
-        if any(connection.status is Status.FAILED for connection in self.connections):
+        if any(connection.status is Status.FAILED for connection in (*self.connections, *self.attempts)):
             return True
         return not all(probe.ok for probe in self.probes)
 

@@ -10,7 +10,7 @@ from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.probe.findings import Findings, ProbeResult
 from meshnet.probe.legs.leg import LegKind
 from meshnet.probe.outcome_kind import OutcomeKind
-from meshnet.probe.stage_results import ConnectionResult, Status
+from meshnet.probe.stage_results import Cause, ConnectionResult, Path, ProgramFault, Status
 
 SYMPTOMS = {
     OutcomeKind.DIRECT: "traffic bypasses the proxy",
@@ -42,11 +42,15 @@ def format_report(result: Findings, *, verbose: bool) -> str:
     """Return the whole report. Only ``verbose`` lists the stages, the probes that passed, and unproven rules."""
     failures = _failed_probes(result)
     lines = [f"{'ok' if result.passes() else 'failed'}: {first_line(result)}"]
-    for fault in result.program_faults:
-        if fault is not result.program_faults[0]:  # which is the first line
+    explained: tuple[Cause | ProgramFault, ...] = (*result.causes, *result.program_faults)
+    for fault in explained:
+        if fault is not explained[0]:  # which is the first line
             lines.append(f"failed: {fault.summary}")
         lines.append(f"        fix: {fault.fix}")
-    lines += [f"{CONNECTION_LABELS[connection.status]}: {connection}" for connection in result.connections]
+    for connection in result.attempts or result.connections:
+        lines.append(f"{CONNECTION_LABELS[connection.status]}: {connection}")
+        if connection.fix:
+            lines.append(f"        fix: {connection.fix}")
     listed = result.probes if verbose else [probe for probe in failures if not probe.leg]
     if listed:
         lines += ["", table(("flow", "", "predicted", "observed", "ok"), list(map(_row, listed))), ""]
@@ -60,17 +64,22 @@ def format_report(result: Findings, *, verbose: bool) -> str:
         passed = len(result.probes) - len(failures)
         lines.append(f"{passed} of {len(result.probes)} probes behaved as the spec predicts")
     lines += _loss_lines(result)
+    if result.doctor_command:
+        lines.append(f"to find the cause, run: {result.doctor_command}")
     return "\n".join(lines)
 
 
 def _describe_failure(result: Findings) -> str:
+    if result.causes:
+        return result.causes[0].summary
     if result.program_faults:
         return result.program_faults[0].summary
     probes = _failed_probes(result)
     if probes and probes[0].leg:
         return f"{_symptom(probes[0].kind)}: from {probes[0].leg}, {probes[0].problem}"
-    if connections := _connections(result, Status.FAILED):
-        return f"{_symptom(connections[0].kind)}: on port {connections[0].port}, {connections[0].problem}"
+    for connection in (*result.connections, *result.attempts):
+        if connection.status is Status.FAILED:
+            return f"{_symptom(connection.kind)}: {_describe_place(connection)}, {connection.problem}"
     if probes:
         return "some traffic does not go where the spec says"
     if result.mismatch and not (result.rules_missing or result.routes_missing):
@@ -78,6 +87,12 @@ def _describe_failure(result: Findings) -> str:
     if not result.probes:
         return "nothing was tested, because no rule of the spec can be probed here"
     return "the probes get through, but a rule or route is missing, so other traffic may not"
+
+
+def _describe_place(connection: ConnectionResult) -> str:
+    places = {Path.INBOUND: f"on port {connection.port}", Path.OUTBOUND: "outbound", Path.DNS: "for DNS"}
+    family = " over IPv6" if ":" in connection.address else ""
+    return places[connection.path] + family
 
 
 def _symptom(kind: OutcomeKind) -> str:

@@ -70,6 +70,9 @@ def merge(*parts: Verification) -> Verification:
         has_untested_legs=any(part.has_untested_legs for part in parts),
         program_faults=tuple(fault for part in parts for fault in part.program_faults),
         connections=tuple(connection for part in parts for connection in part.connections),
+        attempts=tuple(attempt for part in parts for attempt in part.attempts),
+        causes=tuple(dict.fromkeys(cause for part in parts for cause in part.causes)),
+        doctor_command=next((part.doctor_command for part in parts if part.doctor_command), ""),
         mismatch=next((part.mismatch for part in parts if part.mismatch), ""),
         stages=tuple(stage for part in parts for stage in part.stages),
     )

@@ -29,6 +29,14 @@ class StageResult:
         return f"{line}, because {self.reason}" if self.reason else line
 
 
+class Path(StrEnum):
+    """The part of a pod that a real connection tests."""
+
+    INBOUND = "inbound"
+    OUTBOUND = "outbound"
+    DNS = "dns"
+
+
 class FaultKind(StrEnum):
     """The ways in which a running program can contradict the spec."""
 
@@ -42,19 +50,32 @@ class FaultKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProgramFault:
-    """Evidence that the proxy or the application contradicts the spec, and what to change."""
+    """Evidence that the proxy or the application contradicts the spec, and what to change.
+
+    A fault that was only deduced has a ``path``. A real connection that works on this path disproves it.
+    """
 
     kind: FaultKind
+    summary: str
+    fix: str
+    path: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """A setting that explains a failure, and what to change."""
+
     summary: str
     fix: str
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionResult:
-    """A real connection from a made-up ``client`` to the pod's ``address`` and ``port``.
+    """A real connection from a made-up ``client`` to an ``address`` and ``port``, which are the pod's if it is inbound.
 
     ``application_saw`` is its source at the application, or "" if it wasn't seen there.
-    ``problem`` says why it failed, or why it proves nothing.
+    ``problem`` says why it failed, or why it proves nothing. There is a ``fix`` only if the cause is known.
+    ``answer`` is what the client got, and ``direct_answer`` what a connection past the proxy got.
     """
 
     port: int
@@ -64,7 +85,17 @@ class ConnectionResult:
     kind: OutcomeKind
     application_saw: str = ""
     problem: str = ""
+    fix: str = ""
+    answer: str = ""
+    direct_answer: str = ""
+    path: Path = Path.INBOUND
 
     def __str__(self) -> str:
         ends = f"{self.client} > {join_host_port(self.address, self.port)}"
-        return f"{ends}: {self.problem or f'the application saw {self.application_saw}'}"
+        if self.path is not Path.INBOUND:
+            label = "DNS query" if self.path is Path.DNS else "outbound"
+            return f"{label} {ends}: {self.problem or f'the application got {self.answer}'}"
+        if self.problem:
+            return f"{ends}: {self.problem}"
+        answer = f", and the client got {self.answer}" if self.answer else ""
+        return f"{ends}: the application saw {self.application_saw}{answer}"

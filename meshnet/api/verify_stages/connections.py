@@ -1,44 +1,72 @@
-"""The stage "connect": one real connection gets through the running proxy to the application."""
+"""The stage "connect": real connections get through the running programs, inbound and outbound."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from meshnet.api.verify_stages.proxy_facts import inbound_facts, outbound_facts
 from meshnet.api.verify_stages.target import CannotRun, Target
-from meshnet.core.model.spec import Spec
-from meshnet.core.model.spec_origin import SpecOrigin
-from meshnet.diagnosis.observe.proxies import sidecar
-from meshnet.probe.connect.request import ProxyFacts
-from meshnet.probe.connect.run import connect_to_port
+from meshnet.core.model.errors import MeshnetError
+from meshnet.core.model.flow import Flow
+from meshnet.probe.connect.run import Connector
+from meshnet.probe.legs.admitted import named_ranges
+from meshnet.probe.legs.leg import Leg
+from meshnet.probe.legs.run import play_legs
 from meshnet.probe.results import Verification
-from meshnet.probe.stage_results import Status
+from meshnet.probe.stage_results import ConnectionResult, Status
+
+DECIDES_FIRST = (Status.FAILED, Status.PASSED, Status.SKIPPED)
 
 
 def make_connections(target: Target) -> Verification:
-    """Connect to each port that the caller has named."""
+    """Connect to each port, and then send an outbound connection and a DNS query."""
     spec = target.subject.interception
     if spec is None:
         raise CannotRun("the spec is not a sidecar's")
     if not target.ports:
         raise CannotRun("no port is named with --connect")
+    rehearse = partial(_rehearse, target)
+    connector = Connector(
+        target.namespace, spec, target.subject.families, target.scene, rehearse, _names_addresses(target)
+    )
+    attempts: list[ConnectionResult] = []
     connections = []
     for port in target.ports:
-        proxy = _proxy_facts(target, spec, port)
-        connections.append(connect_to_port(target.namespace, spec, target.subject.families, target.scene, port, proxy))
-    result = Verification(connections=tuple(connections))
+        results = connector.connect_to_port(port, inbound_facts(target, spec, port))
+        connections.append(min(results, key=lambda result: DECIDES_FIRST.index(result.status)))
+        attempts += results
+    if spec.outbound.active:
+        attempts += connector.call_out(outbound_facts(target, spec))
+    if spec.dns.capture != "off":
+        attempts += connector.look_up()
+    result = Verification(connections=tuple(connections), attempts=tuple(attempts))
     untested = [connection for connection in connections if connection.status is Status.SKIPPED]
     if untested and not result.has_failures():
         raise CannotRun(untested[0].problem, result)
     return result
 
 
-def _proxy_facts(target: Target, spec: Spec, port: int) -> ProxyFacts:
-    pids = frozenset(sock.process.pid for sock in target.scene.proxy_sockets if sock.process)
-    listener = target.programs.configured_on(spec.inbound.port.first)
-    if listener is None:
-        may_be_envoy = not pids or any("envoy" in process.name for process in target.programs.proxy)
-        return ProxyFacts(pids, needs_data=may_be_envoy)
-    if listener.mutual_tls and listener.mutual_tls.for_port(port).is_strict:
-        return ProxyFacts(pids, obstacle="the proxy demands mutual TLS")
-    if listener.demands_header and target.origin is SpecOrigin.RULES:
-        return ProxyFacts(pids, obstacle="the proxy demands a PROXY header, and only its spec says from whom")
-    accepts_plain = listener.mutual_tls is not None or listener.program == sidecar.PROGRAM
-    return ProxyFacts(pids, may_demand_tls=not accepts_plain)
+def _names_addresses(target: Target) -> bool:
+    try:
+        loaded, _ = target.observed
+    except MeshnetError:
+        return False
+    return any(named_ranges(rules, target.network.sets) for rules in loaded.rules)
+
+
+def _rehearse(target: Target, legs: Sequence[Leg]) -> list[Flow | None]:
+    titled = [replace(leg, title=f"rehearsal {index}") for index, leg in enumerate(legs)]
+    loaded, active = target.observed
+    played = play_legs(
+        target.namespace,
+        target.subject,
+        target.scene,
+        lambda _: titled,
+        loaded.rules,
+        active.rule_numbers,
+        target.network.sets,
+    )
+    flows = {probe.name: probe.flow for probe in played.probes if probe.ok}
+    return [flows.get(leg.title) for leg in titled]

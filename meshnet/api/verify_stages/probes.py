@@ -55,7 +55,14 @@ def _probe_legs(target: Target, first_packets: Sequence[ProbeResult]) -> Verific
     try:
         loaded, active = target.observed
         return probe_legs(
-            target.namespace, target.subject, target.scene, first_packets, loaded.rules, active.rule_numbers, select
+            target.namespace,
+            target.subject,
+            target.scene,
+            first_packets,
+            loaded.rules,
+            active.rule_numbers,
+            select,
+            target.network.sets,
         )
     except MeshnetError as error:  # for example without nftables, which the other probes may not need
         return Verification(not_probed=(SkippedCheck("replies", error.message),), has_untested_legs=True)

@@ -22,7 +22,7 @@ from meshnet.probe.legs.leg import Leg, LegKind
 from meshnet.probe.legs.of_pod import relayed_requests
 from meshnet.probe.legs.run import play_legs
 from meshnet.probe.results import Verification, noting
-from meshnet.probe.stage_results import FaultKind, ProgramFault
+from meshnet.probe.stage_results import FaultKind, Path, ProgramFault
 
 FIXES = {
     FaultKind.HIDDEN_CLIENT: "make the proxy bind its client's address, with IP_TRANSPARENT and SO_MARK {mark}",
@@ -48,9 +48,9 @@ def examine_programs(target: Target) -> Verification:
     if not (programs.proxy or programs.configured):
         raise CannotRun("the proxy's process and configuration can't be seen from here", noting(*programs.gaps))
     examiner = _Examiner(target, spec)
-    faults: dict[FaultKind, ProgramFault] = {}
+    faults: dict[tuple[FaultKind, Path | None], ProgramFault] = {}
     for fault in (*examiner.check_inbound(), *examiner.check_identity(), *examiner.check_applications()):
-        faults.setdefault(fault.kind, fault)  # each port and family would tell the same
+        faults.setdefault((fault.kind, fault.path), fault)  # each port and family would tell the same
     return Verification(program_faults=tuple(faults.values()), notices=programs.gaps)
 
 
@@ -74,7 +74,7 @@ class _Examiner:
             if habit and expected.transparent and not keeps_source:
                 yield self._hidden_client(habit, expected)
             elif expected.transparent and self._lacks_capability(habit):
-                yield self._no_capability("connect from its client's address")
+                yield self._no_capability("connect from its client's address", Path.INBOUND)
             elif habit and habit.source is not None:
                 mark = expected.mark if habit.mark is None else habit.mark
                 actual = replace(expected, source=habit.source, mark=mark, transparent=keeps_source)
@@ -92,14 +92,14 @@ class _Examiner:
         if identity.mark is None:
             ids = [*(f"uid {uid}" for uid in identity.uids[:1]), *(f"gid {gid}" for gid in identity.gids[:1])]
             summary = f"the rules don't exempt {self._name}, so its own connections are redirected back to it"
-            yield ProgramFault(FaultKind.WRONG_ID, summary, f"run the proxy as {' or '.join(ids)}")
+            yield ProgramFault(FaultKind.WRONG_ID, summary, f"run the proxy as {' or '.join(ids)}", Path.OUTBOUND)
         elif marks := self._outbound_marks():
             if not any(mark & self._spec.marks.mask == identity.mark & self._spec.marks.mask for mark in marks):
                 summary = f"{self._name} sets {_describe_mark(marks[0])} on outbound connections, so they return to it"
                 fix = FIXES[FaultKind.WRONG_MARK].format(mark=identity.mark)
-                yield ProgramFault(FaultKind.WRONG_MARK, summary, fix)
+                yield ProgramFault(FaultKind.WRONG_MARK, summary, fix, Path.OUTBOUND)
         elif not any(map(is_privileged, proxy)):
-            yield self._no_capability("set the mark that the rules exempt")
+            yield self._no_capability("set the mark that the rules exempt", Path.OUTBOUND)
 
     def check_applications(self) -> Iterator[ProgramFault]:
         """Yield a fault for each application that the rules take for the proxy."""
@@ -145,9 +145,9 @@ class _Examiner:
         proxy = self._programs.proxy
         return bool(proxy) and not has_done_it and not any(map(is_privileged, proxy))
 
-    def _no_capability(self, purpose: str) -> ProgramFault:
+    def _no_capability(self, purpose: str, path: Path) -> ProgramFault:
         summary = f"{self._name} lacks CAP_NET_ADMIN, which it needs to {purpose}"
-        return ProgramFault(FaultKind.NO_CAPABILITY, summary, "add NET_ADMIN to the capabilities of the proxy")
+        return ProgramFault(FaultKind.NO_CAPABILITY, summary, "add NET_ADMIN to the capabilities of the proxy", path)
 
     def _hidden_client(self, habit: Habit, expected: Flow) -> ProgramFault:
         source = "an address of its own" if habit.source is None else format_address(expected.family, habit.source)
@@ -164,7 +164,8 @@ class _Examiner:
 
     def _fault(self, kind: FaultKind, summary: str, habit: Habit, expected: Flow) -> ProgramFault:
         fix = self._fixes[kind].format(mark=expected.mark, source=_describe_source(expected))
-        return ProgramFault(kind, f"{summary}, as {habit.basis} shows", fix)
+        path = Path.INBOUND if habit.basis is Basis.CONFIGURATION else None
+        return ProgramFault(kind, f"{summary}, as {habit.basis} shows", fix, path)
 
     def _confirm(self, suspects: dict[Flow, ProgramFault]) -> list[ProgramFault]:
         """Connect as the proxy does, and return the faults whose connection fails."""

@@ -1,7 +1,12 @@
-"""Make one real connection through a pod's running proxy, for ``verify --connect``. Nothing stands in.
+"""Make real connections through a pod's running programs, for ``verify --connect``.
 
     made-up client ──► the pod's real interface ──► proxy ──► lo ──► application
-    (client.py)                                               (onward.py watches here)
+    (client.py)                                   (onward.py watches)     ▲
+                                                 the control (control.py) ┘
 
-``request.py`` chooses the addresses, ``visit.py`` talks and waits, and ``verdict.py`` says what that proves.
+    made-up application ──► proxy or DNS proxy ──► the pod's rules and routes ──► made-up server
+    (outbound.py, lookup.py)                                                      (diversion.py)
+
+For a port, ``request.py`` chooses the clients, and the control finds out how the application answers. ``visit.py`` then
+says the same through the proxy, ``answers.py`` compares the two answers, and ``verdict.py`` says what that proves.
 """

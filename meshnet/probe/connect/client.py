@@ -7,7 +7,7 @@ the last OUTPUT rule does a mark turn them to the temporary link.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from meshnet.core.kernel import links
@@ -24,14 +24,16 @@ from meshnet.probe.traffic.network import ProbeTestbed
 REPLY_MARK = 0x6D000000
 
 
-def attach_client(testbed: ProbeTestbed, flow: Flow) -> None:
-    """Give the testbed's temporary peer a flow's source address, and a way to its interface."""
+def attach_client(testbed: ProbeTestbed, flows: Sequence[Flow]) -> None:
+    """Give the testbed's temporary peer the sources of flows to one address, and a way to its interface."""
     link = testbed.layout.main
+    flow = flows[0]
     if flow.interface == link.interface:
         return
     links.pass_on_ingress(testbed.pod, link.interface, flow.interface)
     links.bring_up(testbed.peer, "lo")
-    links.add_local_route(testbed.peer, format_address(flow.family, flow.source))
+    for source in {flow.source for flow in flows}:
+        links.add_local_route(testbed.peer, format_address(flow.family, source))
     pod_address = format_address(flow.family, flow.destination)
     links.add_route(testbed.peer, pod_address, via=link.format_address(flow.family, "pod"))
 

@@ -27,6 +27,8 @@ class Onward:
     has_other_request: bool = False
     is_abandoned: bool = False  # the proxy closed it first, without sending anything
     is_closed_by_server: bool = False
+    is_reset_by_server: bool = False
+    request: bytes = b""  # the first bytes in each direction
     response: bytes = b""
 
     @property
@@ -47,11 +49,14 @@ class OnwardWatch:
         self._token = request.token.encode()
         self._by_request_start: dict[int, Onward] = {}
         self._by_response_start: dict[int, Onward] = {}
+        self._by_ports: dict[tuple[int, int], Onward] = {}
         self._has_other_clients = False
 
     def add(self, interface: str, segment: Segment) -> None:
         if segment.transport != "tcp":
             return
+        if segment.flag_bits & RST and (reset := self._by_ports.get((segment.port, segment.source_port))):
+            reset.is_reset_by_server = True
         if interface != "lo":
             is_other_client = (segment.source, segment.source_port) != self._client
             self._has_other_clients |= is_other_client and segment.port == self._request.flow.port
@@ -100,7 +105,8 @@ class OnwardWatch:
     def _add_syn(self, syn: Segment) -> None:
         is_ours = (syn.family, syn.source) == (self._request.flow.family, self._request.client)
         if len(self._by_request_start) < MAX_CONNECTIONS:
-            self._by_request_start.setdefault((syn.sequence + 1) % SEQUENCE_SPACE, Onward(syn, is_ours))
+            onward = self._by_request_start.setdefault((syn.sequence + 1) % SEQUENCE_SPACE, Onward(syn, is_ours))
+            self._by_ports[syn.source_port, syn.port] = onward
 
     def _add_answer_to_syn(self, answer: Segment) -> None:
         onward = self._by_request_start.get(answer.acknowledged)
@@ -114,11 +120,15 @@ class OnwardWatch:
 
     def _add_request(self, segment: Segment) -> None:
         onward = self._by_request_start.get(segment.sequence)
+        if onward:
+            onward.request = segment.payload
         if self._token in segment.payload:
-            onward = onward or Onward(segment, is_established=True)
+            onward = onward or self._by_ports.get((segment.source_port, segment.port))  # it follows a header
+            onward = onward or Onward(segment, is_established=True, request=segment.payload)
             onward.is_ours = True
             onward.has_our_request = True
-            self._by_request_start[segment.sequence] = onward
+            if onward.first is segment:
+                self._by_request_start[segment.sequence] = onward
             self._by_response_start[segment.acknowledged] = onward
         elif onward:
             onward.has_other_request = True

@@ -1,25 +1,30 @@
-"""Choose the client and the pod's address for a real connection. This module does no I/O."""
+"""Choose the clients and the pod's addresses for the real connections to a port. This module does no I/O."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from meshnet.core.compiler.meaning import predict
-from meshnet.core.model.cidr import format_address
+from meshnet.core.model.cidr import LOCALHOST, Family, format_address
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.hostname import join_host_port
+from meshnet.core.model.names import matches_interface
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
+from meshnet.probe.cases.flows import FlowGenerator
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import candidate_addresses
+from meshnet.probe.connect.answers import HTTP2_PREFACE, Opening, client_hello, http_request
 from meshnet.probe.legs.of_pod import temporary_attachment
-from meshnet.probe.legs.scene import Attachment, Scene
+from meshnet.probe.legs.scene import Attachment, Identity, Scene
+from meshnet.probe.stage_results import Cause
 from meshnet.probe.traffic.veths import first_outside_address
 
+MAX_ADDRESSES = 4
 CLIENT_OFFSETS = range(112, 238)
 """From the probes' address to the upper half of its documentation network."""
 
@@ -29,6 +34,10 @@ class ProxyFacts:
     """What is known about the proxy beforehand.
 
     ``obstacle``: why it would refuse a made-up client.
+    ``is_known``: its configuration was read. ``has_policy``: that has rules about who may connect.
+    ``waits_for_mutual_tls``: it holds back a plain client, but not one of the mesh, until that has spoken.
+    ``fix_for_waiting``: what to change if its configuration shows why it waits for a client to speak.
+    ``defects``: for each family, why its configuration can serve no client.
     ``needs_data``: its connection alone proves too little, because Envoy opens that before it demands TLS.
     """
 
@@ -36,13 +45,18 @@ class ProxyFacts:
     obstacle: str = ""
     may_demand_tls: bool = True
     needs_data: bool = False
+    is_known: bool = False
+    has_policy: bool = False
+    waits_for_mutual_tls: bool = False
+    fix_for_waiting: str = ""
+    defects: Mapping[Family, Cause] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
     """A connection to make. ``client`` is the flow's source, unless that is a load balancer which names it in a header.
 
-    ``token`` is a random word that identifies its HTTP request. ``listeners`` are all those on its port.
+    ``token`` is a random word that identifies its HTTP request or TLS hello. ``listeners`` are all those on its port.
     """
 
     flow: Flow
@@ -58,27 +72,84 @@ class Request:
         server = format_address(flow.family, flow.destination)
         return f"PROXY TCP{flow.family} {client} {server} {source_port} {flow.port}\r\n".encode()
 
-    def http_request(self) -> bytes:
+    def first_bytes(self, opening: Opening) -> bytes:
+        """Return what the client sends if it speaks first."""
+        if opening is Opening.TLS:
+            return client_hello(f"{self.token}.invalid")
+        if opening is Opening.HTTP2:
+            return HTTP2_PREFACE
         host = join_host_port(format_address(self.flow.family, self.flow.destination), self.flow.port)
-        return f"HEAD / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: meshnet-verify/{self.token}\r\n\r\n".encode()
+        return http_request(host, self.token)
+
+    def sent_by(self, source: int) -> Request:
+        """Return the same request from another address."""
+        client = self.client if self.has_proxy_header else source
+        return replace(self, flow=replace(self.flow, source=source), client=client)
 
 
-def choose_request(spec: Spec, scene: Scene, layout: NetworkLayout, port: int) -> Request:
-    """Return the connection to a port. It prefers an address that the application serves, and then interception."""
-    attachments = [link for link in scene.attachments if link.family in layout.families and link.peers]
-    attachments = attachments or [temporary_attachment(layout, family) for family in layout.families]
+def usable_links(spec: Spec, scene: Scene, families: tuple[Family, ...]) -> list[Attachment]:
+    """Return the attachments that have peers, without those of guests and excluded interfaces."""
+    special = (*spec.interfaces.exclude, *spec.interfaces.all_guests)
+    links = [link for link in scene.attachments if link.family in families and link.peers]
+    return [link for link in links if not matches_interface(special, link.interface)]
+
+
+def choose_requests(spec: Spec, scene: Scene, layout: NetworkLayout, port: int) -> list[list[Request]]:
+    """Return the connections to a port, for each address on which it is served. If none serves it, one is tried."""
+    usable = usable_links(spec, scene, layout.families)
+    others = [link for link in scene.attachments if link.family in layout.families and link.peers]
+    links = [*usable, *(link for link in others if link not in usable)]
+    links = links or [temporary_attachment(layout, family) for family in layout.families]
     listeners = tuple(sock for sock in scene.listeners if (sock.transport, sock.port) == ("tcp", port))
-    token = secrets.token_hex(8)
-    requests = []
-    for link in attachments:
-        balancer = _load_balancer(spec, layout, link)
-        for client in _clients(link):
-            flow = Flow("in", link.family, "tcp", client, link.address, port=port, interface=link.interface)
-            request = Request(flow, client, predict(spec, flow).disposition != "direct", token, listeners)
-            if balancer and request.is_intercepted:
-                request = replace(request, flow=replace(flow, source=balancer), has_proxy_header=True)
-            requests.append(request)
-    return max(requests, key=_preference)
+    by_link = {link: list(_requests(spec, layout, link, port, listeners)) for link in links}
+    served = [by_link[link] for link in usable if _is_served(spec, link, listeners)]
+    return served[:MAX_ADDRESSES] or [max(by_link.values(), key=lambda requests: _preference(requests[0]))]
+
+
+def _is_served(spec: Spec, link: Attachment, listeners: tuple[ListeningSocket, ...]) -> bool:
+    addresses = {None, link.address}
+    if spec.inbound.connect_to == "loopback":
+        addresses.add(LOCALHOST[link.family].network)
+    return any(link.family in sock.families and sock.address in addresses for sock in listeners)
+
+
+def _requests(
+    spec: Spec, layout: NetworkLayout, link: Attachment, port: int, listeners: tuple[ListeningSocket, ...]
+) -> Iterator[Request]:
+    balancer = _load_balancer(spec, layout, link)
+    for client in _clients(link):
+        flow = Flow("in", link.family, "tcp", client, link.address, port=port, interface=link.interface)
+        is_intercepted = predict(spec, flow).disposition != "direct"
+        request = Request(flow, client, is_intercepted, secrets.token_hex(8), listeners)
+        if balancer and is_intercepted:
+            request = replace(request, flow=replace(flow, source=balancer), has_proxy_header=True)
+        yield request
+
+
+def control_flow(spec: Spec, scene: Scene, layout: NetworkLayout, request: Request) -> Flow | None:
+    """Return a flow inside the pod that reaches the application past the proxy, or None if there is none."""
+    family = request.flow.family
+    listening = {sock.address for sock in request.listeners if family in sock.families}
+    addresses = [request.flow.destination, LOCALHOST[family].network]
+    if spec.inbound.connect_to == "loopback":
+        addresses.reverse()
+    ids = FlowGenerator(spec, layout, family)
+    for sender in (Identity(ids.app_uid, ids.app_gid), scene.proxy._replace(mark=0)):
+        for address in addresses:
+            flow = sender.sending(Flow("out", family, "tcp", address, address, port=request.flow.port, interface="lo"))
+            if listening & {None, address} and predict(spec, flow).disposition == "direct":
+                return flow
+    return None
+
+
+def made_up_host(family: Family) -> int:
+    """Return an address for documentation. It is a new one each time, for which the proxy has no connection left."""
+    return first_outside_address(family) + secrets.choice(CLIENT_OFFSETS)
+
+
+def is_made_up(flow: Flow) -> bool:
+    """Return whether no real server has the flow's destination."""
+    return flow.destination - first_outside_address(flow.family) in CLIENT_OFFSETS
 
 
 class _Preference(NamedTuple):
@@ -99,8 +170,8 @@ def _preference(request: Request) -> _Preference:
 
 
 def _clients(link: Attachment) -> Iterator[int]:
-    if link.remote is not None:  # a new address each time, for which the proxy has no connection left
-        yield first_outside_address(link.family) + secrets.choice(CLIENT_OFFSETS)
+    if link.remote is not None:
+        yield made_up_host(link.family)
     if link.neighbour is not None:
         yield link.neighbour
 

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from meshnet.core.model.cidr import format_address
 from meshnet.core.model.errors import describe_error
 from meshnet.core.model.hostname import join_host_port
 from meshnet.core.model.spec import Spec
+from meshnet.probe.connect.answers import ACCESS_DENIED, BAD_REQUEST, Answer, Kind, Opening, StatusClass, is_worse
+from meshnet.probe.connect.control import Control
 from meshnet.probe.connect.onward import Onward
-from meshnet.probe.connect.request import Request
+from meshnet.probe.connect.request import ProxyFacts, Request
 from meshnet.probe.connect.visit import Evidence
 from meshnet.probe.legs.scene import Scene
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import ConnectionResult, Status
+from meshnet.proxy.wire.proxy_header import V1_SIGNATURE, V2_SIGNATURE
 
-HTTP_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
-FIRST_SERVER_ERROR = 500
+REDIRECTS = range(300, 400)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +28,18 @@ class Verdicts:
     spec: Spec
     scene: Scene
     request: Request
+    proxy: ProxyFacts
+    control: Control
 
     def judge(self, evidence: Evidence) -> ConnectionResult:
+        result = self._follow(evidence)
+        if result.status is Status.PASSED:
+            result = self._compare(evidence, result)
+        answer = str(evidence.answer) if evidence.has_answer else ""
+        return replace(result, answer=answer, direct_answer=str(self.control.answer or ""))
+
+    def _follow(self, evidence: Evidence) -> ConnectionResult:
+        """Judge whether the connection has reached the application, and by the right way."""
         if evidence.error:
             return self._without_handshake(evidence.error)
         if evidence.is_direct:
@@ -43,14 +54,91 @@ class Verdicts:
         """Return that the proxy keeps a made-up client out. Without an application, no client would get through."""
         if not self.request.listeners:
             return self._failed(OutcomeKind.NO_LISTENER, self._describe_listeners())
-        return self._result(Status.SKIPPED, OutcomeKind.OTHER, problem=reason)
+        return self._skipped(reason)
+
+    def _compare(self, evidence: Evidence, passed: ConnectionResult) -> ConnectionResult:
+        """Judge the answer to a connection that the application got."""
+        answer = evidence.answer
+        onward = evidence.onward
+        direct = self.control.answer or Answer()
+        if onward and onward.response and onward.is_reset_by_server and not answer.data:
+            return passed
+        if onward and (other := self._other_program(onward)):
+            problem = f"the proxy passes the connection to {other} on port {onward.first.port}"
+            if self._may_be_policy(answer):
+                return self._skipped(f"{problem}, which answers {answer}")
+            return self._failed(OutcomeKind.MISROUTED, problem, f"make the proxy connect to port {passed.port}")
+        if not (is_worse(answer, direct) or self._is_proxys_error(evidence) or self._is_confused(evidence)):
+            return passed
+        sees_client = evidence.is_direct or evidence.source == self.request.client
+        may_know_client = sees_client or not evidence.is_unchanged
+        is_turned_away = answer.is_closed or bool(answer.data)
+        if may_know_client and answer.status in ACCESS_DENIED:
+            return self._skipped(f"the application answers {answer} to the made-up client")
+        if sees_client and evidence.is_unchanged and is_turned_away and self._is_applications(evidence):
+            return self._skipped(f"the application itself gives the made-up client {answer}")
+        problem = self._contrast(answer)
+        fix = ""
+        if onward and onward.request.startswith((V1_SIGNATURE, V2_SIGNATURE)):
+            problem += ", because the proxy sends a PROXY header that the application doesn't expect"
+            fix = f"make the proxy send no PROXY header to port {passed.port}, or make the application read it"
+        return replace(self._failed(OutcomeKind.REJECTED, problem, fix), application_saw=passed.application_saw)
+
+    def _is_applications(self, evidence: Evidence) -> bool:
+        """Return whether the client got just what the application gave."""
+        onward = evidence.onward
+        if onward is None:
+            return True
+        if not onward.response:
+            return onward.is_closed_by_server and not evidence.answer.data
+        return evidence.answer.data.startswith(onward.response) and not evidence.answer.is_partial
+
+    def _is_proxys_error(self, evidence: Evidence) -> bool:
+        """Return whether the proxy reports an error that is not the application's answer."""
+        answer = evidence.answer
+        if not answer.status or answer.status_class is not StatusClass.SERVER_ERROR or evidence.onward is None:
+            return False
+        directly = self.control.answer.status if self.control.answer else 0
+        return answer.status not in (Answer(evidence.onward.response).status, directly)
+
+    def _is_confused(self, evidence: Evidence) -> bool:
+        """Return whether an application that doesn't speak HTTP takes bytes that the proxy adds for the client's."""
+        direct = self.control.answer
+        answer = evidence.answer
+        if evidence.is_unchanged or direct is None or direct.kind is not Kind.DATA:
+            return False
+        if self.control.is_echo:
+            return not evidence.sent.startswith(answer.data)
+        if self.control.opening is not Opening.WAIT or direct.is_closed:
+            return False
+        is_text = direct.data.isascii() and direct.data.endswith(b"\n")
+        return answer.is_closed or (is_text and answer.data.count(b"\n") > direct.data.count(b"\n"))
+
+    def _other_program(self, onward: Onward) -> str:
+        """Return the program that got the connection in place of the one that listens on the port, or ""."""
+        expected = {sock.process for sock in self.request.listeners}
+        if onward.first.port == self.request.flow.port or self.control.answer is None or None in expected:
+            return ""
+        listeners = [sock for sock in self.scene.listeners if (sock.transport, sock.port) == ("tcp", onward.first.port)]
+        others = [sock.process for sock in listeners if sock.process and sock.process not in expected]
+        return str(others[0]) if others else ""
+
+    def _may_be_policy(self, answer: Answer) -> bool:
+        return answer.status in ACCESS_DENIED or answer.status in REDIRECTS
+
+    def _contrast(self, answer: Answer) -> str:
+        if self.control.answer is None:
+            return f"the client gets {answer}"
+        return f"the client gets {answer}, but a direct connection gets {self.control.answer}"
 
     def _without_handshake(self, error: OSError) -> ConnectionResult:
         flow = self.request.flow
         ports = self.spec.inbound.port
         has_proxy = any(ports.covers(sock.port) and flow.family in sock.families for sock in self.scene.proxy_sockets)
         if self.request.is_intercepted and not has_proxy:
-            return self._failed(OutcomeKind.NO_LISTENER, f"no proxy listens on port {ports}")
+            return self._failed(
+                OutcomeKind.NO_LISTENER, f"no proxy listens on port {ports}", f"start the proxy, for IPv{flow.family}"
+            )
         if isinstance(error, TimeoutError):
             return self._failed(OutcomeKind.DROPPED, "the client's SYN gets no answer")
         problem = f"the client cannot connect ({describe_error(error)})"
@@ -76,9 +164,11 @@ class Verdicts:
             )
         if onward.is_refused:
             problem = f"the proxy's connection to {server} is refused: {self._describe_listeners()}"
-            return self._failed(OutcomeKind.REJECTED, problem)
+            return self._failed(OutcomeKind.REJECTED, problem, self._listen_on(onward))
         if not onward.is_established:
             return self._unanswered(f"the proxy's connection from {source} to {server} gets no reply")
+        if self._ends_at_proxy(evidence.answer) and not (evidence.is_accepted and onward.response):
+            return self._answered_by_proxy(evidence.answer)
         if not evidence.is_accepted and (onward.is_abandoned or onward.response):
             return self._failed(OutcomeKind.DROPPED, f"the proxy connects to {server}, but does not relay the data")
         if not evidence.is_accepted:
@@ -89,7 +179,8 @@ class Verdicts:
             problem = (
                 f"the application saw {source} instead of its client, although the spec has inbound.originalSource"
             )
-            return self._result(Status.FAILED, OutcomeKind.WRONG_SOURCE, source, problem)
+            result = self._result(Status.FAILED, OutcomeKind.WRONG_SOURCE, source, problem)
+            return replace(result, fix="make the proxy bind its client's address, or set inbound.originalSource: false")
         return self._result(Status.PASSED, OutcomeKind.INBOUND_PROXY, source)
 
     def _loops(self, onward: Onward) -> bool:
@@ -107,29 +198,70 @@ class Verdicts:
         return self._failed(OutcomeKind.LOST_REPLY, problem)
 
     def _not_relayed(self, evidence: Evidence) -> ConnectionResult:
-        if match := HTTP_STATUS.match(evidence.received):
-            status = int(match[1])
-            problem = f"HEAD / gets the status {status}, but was not seen to reach the application"
-            if status < FIRST_SERVER_ERROR:  # for example from a policy that only admits known clients
-                return self.untested(problem)
-            return self._failed(OutcomeKind.REJECTED, problem)
-        if evidence.received:
-            return self._failed(
-                OutcomeKind.REJECTED, "the client gets an answer, but not through the proxy's connection"
-            )
-        if evidence.is_closed:
-            return self._failed(
-                OutcomeKind.REJECTED, "the proxy closes the connection without reaching the application"
-            )
-        return self._failed(OutcomeKind.DROPPED, "the proxy has the connection, but does not pass it on")
+        """Judge a connection that wasn't seen to reach the application."""
+        answer = evidence.answer
+        direct = self.control.answer
+        if answer.kind is Kind.SILENCE:
+            return self._held_back()
+        if answer.kind is Kind.CLOSED:
+            return self._closed()
+        if self._ends_at_proxy(answer):
+            return self._answered_by_proxy(answer)
+        if self._may_be_policy(answer):
+            return self.untested(f"the proxy answers {answer} itself, which may be its policy for this client")
+        if answer.status:
+            is_fault = answer.status_class <= StatusClass.SERVER_ERROR or is_worse(answer, direct or Answer())
+        else:
+            is_fault = direct is not None and answer.data != direct.data and not self.proxy.has_policy
+        if is_fault:
+            return self._failed(OutcomeKind.REJECTED, f"the proxy answers itself: {self._contrast(answer)}")
+        reason = f"the client gets {answer}, but was not seen to reach the application"
+        return self.untested(reason) if answer.status > BAD_REQUEST else self._skipped(reason)
+
+    def _closed(self) -> ConnectionResult:
+        problem = "the proxy closes the connection without reaching the application"
+        if defect := self.proxy.defects.get(self.request.flow.family):
+            return self._failed(OutcomeKind.REJECTED, f"{problem}: {defect.summary}", defect.fix)
+        if self.proxy.has_policy:
+            return self.untested("the proxy closes the connection, which may be its policy for this client")
+        return self._failed(OutcomeKind.REJECTED, problem)
+
+    def _held_back(self) -> ConnectionResult:
+        direct = self.control.answer
+        if self.control.opening is not Opening.WAIT or direct is None or not direct.data:
+            return self._failed(OutcomeKind.DROPPED, "the proxy has the connection, but does not pass it on")
+        if self.proxy.waits_for_mutual_tls:
+            return self._skipped("the application speaks first, which this proxy allows only with mutual TLS")
+        problem = f"the application speaks first, with {direct}, but the proxy does not pass a silent client on"
+        return self._failed(OutcomeKind.DROPPED, problem, self.proxy.fix_for_waiting)
+
+    def _ends_at_proxy(self, answer: Answer) -> bool:
+        """Return whether a proxy can give this answer before it needs the application."""
+        return answer.is_tls or answer.kind is Kind.HTTP2
+
+    def _answered_by_proxy(self, answer: Answer) -> ConnectionResult:
+        if answer.is_tls:
+            return self.untested("the proxy demands TLS, as with mutual TLS")
+        return self.untested("the proxy speaks HTTP/2 itself, and no request was sent")
 
     def _describe_listeners(self) -> str:
         if not self.request.listeners:
             return "no application listens on that port"
         return f"the application listens on {' and '.join(dict.fromkeys(map(str, self.request.listeners[:4])))}"
 
-    def _failed(self, kind: OutcomeKind, problem: str) -> ConnectionResult:
-        return self._result(Status.FAILED, kind, problem=problem)
+    def _listen_on(self, onward: Onward) -> str:
+        first = onward.first
+        server = join_host_port(format_address(first.family, first.destination), first.port)
+        if first.port != self.request.flow.port and self.request.listeners:
+            return f"make the proxy connect to port {self.request.flow.port}"
+        addresses = {sock.address for sock in self.request.listeners if first.family in sock.families}
+        return "" if addresses & {None, first.destination} else f"make the application listen on {server}"
+
+    def _failed(self, kind: OutcomeKind, problem: str, fix: str = "") -> ConnectionResult:
+        return replace(self._result(Status.FAILED, kind, problem=problem), fix=fix)
+
+    def _skipped(self, reason: str) -> ConnectionResult:
+        return self._result(Status.SKIPPED, OutcomeKind.OTHER, problem=reason)
 
     def _result(self, status: Status, kind: OutcomeKind, source: str = "", problem: str = "") -> ConnectionResult:
         flow = self.request.flow

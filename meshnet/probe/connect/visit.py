@@ -1,9 +1,8 @@
-"""Connect to the pod, say as little as possible, and wait until the application has the connection."""
+"""Connect to the pod as a made-up client, say what the control said, and watch what the proxy does with it."""
 
 from __future__ import annotations
 
 import socket
-import ssl
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -16,25 +15,29 @@ from meshnet.core.kernel.netlink.rtnetlink import route_to
 from meshnet.core.kernel.netlink.sockets import SOCK_DIAG, find_all_owners, find_socket, read_listeners
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.packet_headers import Segment
-from meshnet.core.model.cidr import ADDRESS_BITS, Family, format_address
+from meshnet.core.model.cidr import ADDRESS_BITS, Family
 from meshnet.core.model.errors import BusyError
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.rules.packet import SYN
+from meshnet.probe.connect.answers import MAX_RECEIVED_BYTES, Answer, Kind, Opening
+from meshnet.probe.connect.control import HANDSHAKE_SECONDS, Control, connect, read_answer, receive, send
 from meshnet.probe.connect.onward import Onward, OnwardWatch
 from meshnet.probe.connect.request import ProxyFacts, Request
 
-HANDSHAKE_SECONDS = 2.5
 QUIET_SECONDS = 0.4
 """How long the proxy gets to connect by itself. An HTTP listener waits for a request."""
 
-ANSWER_SECONDS = 4.0
-SETTLE_SECONDS = 0.15
+GLANCE_SECONDS = 0.1
+"""The same for a client that is going to speak anyway. A connection that bypasses the proxy shows in this time."""
+
+ANSWER_SECONDS = 5.0
+"""How much longer than the control a client waits. A proxy may look for the protocol for a few seconds."""
+
+SETTLE_SECONDS = 0.1
 """For the capture to deliver its last packets, and for both programs to close."""
 
 POLL_SECONDS = 0.02
-MAX_RECEIVED_BYTES = 4096
-TLS_RECORDS = (b"\x15\x03", b"\x16\x03")  # an alert, or a handshake
 
 End = tuple[int, int]
 
@@ -43,14 +46,14 @@ End = tuple[int, int]
 class Evidence:
     """What happened to one connection.
 
-    ``error``: why the handshake failed. ``received``, ``is_closed``: what the client got after it.
+    ``error``: why the handshake failed. ``sent``, ``answer``: what the client said and got after it.
     ``onward``: the proxy's connection for it, whose source is ``source`` after NAT.
     ``is_accepted``: the application has that connection, or with ``is_direct`` the client's own.
     """
 
     error: OSError | None = None
-    received: bytes = b""
-    is_closed: bool = False
+    sent: bytes = b""
+    answer: Answer = Answer()
     onward: Onward | None = None
     source: int = 0
     is_accepted: bool = False
@@ -58,21 +61,36 @@ class Evidence:
 
     @property
     def has_answer(self) -> bool:
-        return bool(self.received) or self.is_closed
+        return self.answer.kind is not Kind.SILENCE
 
     @property
-    def is_turned_away(self) -> bool:
-        """Whether the proxy has closed the connection, although nothing kept it from the application."""
-        return self.is_closed and not self.is_accepted and (self.onward is None or self.onward.is_established)
+    def is_refusal(self) -> bool:
+        """Whether the proxy has closed the connection without trying to reach the application."""
+        return self.answer.kind is Kind.CLOSED and self.onward is None and not self.is_direct
+
+    @property
+    def may_be_wrong_protocol(self) -> bool:
+        """Whether the client got to the proxy, and nothing kept the proxy from the application."""
+        return self.error is None and (self.onward is None or self.onward.is_established)
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the application got what the client sent, and nothing else."""
+        if self.onward is None:
+            return self.is_direct
+        return self.sent.startswith(self.onward.request)
 
 
 class Visit:
     """One connection of a made-up client. Use it in the pod's namespace."""
 
-    def __init__(self, pod: Namespace, sock: socket.socket, request: Request, proxy: ProxyFacts) -> None:
+    def __init__(
+        self, pod: Namespace, sock: socket.socket, request: Request, proxy: ProxyFacts, control: Control
+    ) -> None:
         self._socket = sock
         self._request = request
         self._proxy = proxy
+        self._control = control
         self._source_port: int = sock.getsockname()[1]
         self._watch = OnwardWatch(request, self._source_port)
         self._listener_inodes = set(read_listeners(pod))
@@ -97,41 +115,46 @@ class Visit:
 
     def _converse(self, capture: HeaderCapture) -> None:
         evidence = self._evidence
-        self._wait(capture, QUIET_SECONDS, until=lambda: evidence.is_closed)
-        if not evidence.is_accepted:
-            self._adopt_only_candidate()
-        if not (evidence.is_accepted or evidence.is_closed):
-            with suppress(OSError):  # the next read shows that the proxy has closed
-                self._socket.send(self._request.http_request(), socket.MSG_NOSIGNAL)
-            self._wait(capture, ANSWER_SECONDS, until=lambda: evidence.has_answer)
+        opening = self._control.opening
+        patience = ANSWER_SECONDS + 2 * self._control.seconds
+        if opening is Opening.IF_NEEDED:
+            self._say_little(capture)
+        else:
+            self._wait(capture, GLANCE_SECONDS, until=lambda: evidence.is_accepted or evidence.has_answer)
+            if opening is not Opening.WAIT:
+                self._speak(opening)
+            self._wait(capture, patience, until=lambda: evidence.answer.is_final)
         self._wait(capture, SETTLE_SECONDS)
         if evidence.onward is None and not evidence.is_direct:
             self._infer_onward()
 
+    def _say_little(self, capture: HeaderCapture) -> None:
+        """Wait until the application has the connection. No request is known to get an answer from it."""
+        evidence = self._evidence
+        self._wait(capture, QUIET_SECONDS, until=lambda: evidence.is_accepted or evidence.answer.is_closed)
+        if not evidence.is_accepted:
+            self._adopt_only_candidate()
+        if not (evidence.is_accepted or evidence.answer.is_closed):
+            self._speak(Opening.HTTP)
+            self._wait(capture, ANSWER_SECONDS, until=lambda: evidence.is_accepted or evidence.has_answer)
+
+    def _speak(self, opening: Opening) -> None:
+        self._evidence.sent = self._request.first_bytes(opening)
+        send(self._socket, self._evidence.sent)
+
     def _wait(self, capture: HeaderCapture, seconds: float, until: Callable[[], bool] = lambda: False) -> None:
-        """Gather evidence until the application has the connection. Polls are counted, so a stall is no timeout."""
+        """Gather evidence. Polls are counted, so a stall is no timeout."""
         evidence = self._evidence
         for _ in range(round(seconds / POLL_SECONDS)):
-            if evidence.is_accepted or until():
+            if until():
                 return
             self._check_direct()
             time.sleep(POLL_SECONDS)
-            self._receive()
+            evidence.answer = receive(self._socket, evidence.answer)
             for interface, segment in capture.segments():
                 self._watch.add(interface, segment)
             if not evidence.is_direct and (onward := self._watch.identified() or evidence.onward):
                 self._adopt(onward)
-
-    def _receive(self) -> None:
-        evidence = self._evidence
-        try:
-            data = self._socket.recv(MAX_RECEIVED_BYTES)
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        evidence.received = (evidence.received + data)[:MAX_RECEIVED_BYTES]
-        evidence.is_closed |= not data
 
     def _check_direct(self) -> None:
         """Notice if the application itself has accepted the client. After TPROXY, that socket is the proxy's."""
@@ -151,11 +174,13 @@ class Visit:
 
     def _is_served(self, onward: Onward) -> bool:
         """Return whether the application has the proxy's connection, and the proxy passes on what it says."""
-        received = self._evidence.received
+        answer = self._evidence.answer
         if onward.is_abandoned or not onward.is_established:
             return False
+        if onward.response and onward.is_reset_by_server and answer.is_closed:
+            return True  # the application didn't read all of our request, and its reset can overtake its answer
         if onward.response:  # an HTTP proxy may rewrite it
-            return bool(received) and not received.startswith(TLS_RECORDS)
+            return bool(answer.data) and (not answer.is_tls or Answer(onward.response).is_tls)
         if onward.is_closed_by_server:
             return True
         if self._proxy.needs_data and not onward.has_our_request:
@@ -169,7 +194,7 @@ class Visit:
     def _adopt_only_candidate(self) -> None:
         """Spare the application our request, if the proxy itself has opened a connection and has no other client."""
         onward = self._watch.only_candidate()
-        if onward is None or onward.has_other_request or self._evidence.is_closed:
+        if onward is None or onward.has_other_request or self._evidence.answer.is_closed:
             return
         inode, sock = self._find_open_socket(onward.first.family, *_ends(onward.first))
         owner = find_all_owners({inode}, (), seconds=1).get(inode) if sock else None
@@ -179,10 +204,12 @@ class Visit:
     def _infer_onward(self) -> None:
         """Find a connection that ended before it could carry our request. Another client's address rules one out."""
         evidence = self._evidence
-        echoes = self._watch.echoed_by(evidence.received) if evidence.has_answer else []
+        echoes = self._watch.echoed_by(evidence.answer.data) if evidence.has_answer else []
         echoes = [onward for onward in echoes if _is_from_pod(onward.first)]
         if onward := next(iter(echoes), None) or self._watch.failed_attempt():
             self._adopt(onward)
+        elif evidence.answer.is_useful and (onward := self._watch.only_candidate()) and onward.response:
+            self._adopt(onward)  # the proxy has encrypted or encoded our request
 
     def _find_open_socket(self, family: Family, local: End, peer: End) -> tuple[int, ListeningSocket | None]:
         """Return the inode and the connection with these ends, or (0, None) if no program has it open."""
@@ -205,27 +232,18 @@ class Visit:
 
 def speaks_tls(sock: socket.socket, request: Request) -> bool:
     """Return whether the proxy answers a ClientHello with TLS. The handshake is never completed."""
-    hello = ssl.MemoryBIO()
-    session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="probe.meshnet")
-    with suppress(ssl.SSLWantReadError):
-        session.do_handshake()
     try:
         _connect(sock, request)
-        sock.settimeout(HANDSHAKE_SECONDS)
-        sock.send(hello.read(), socket.MSG_NOSIGNAL)
-        return sock.recv(MAX_RECEIVED_BYTES).startswith(TLS_RECORDS)
     except OSError:
         return False
+    send(sock, request.first_bytes(Opening.TLS))
+    return read_answer(sock, HANDSHAKE_SECONDS).is_tls
 
 
 def _connect(sock: socket.socket, request: Request) -> None:
-    flow = request.flow
-    sock.settimeout(HANDSHAKE_SECONDS)
-    with suppress(ConnectionResetError, BrokenPipeError):  # it was accepted, and closed at once
-        sock.connect((format_address(flow.family, flow.destination), flow.port))
-        if request.has_proxy_header:
-            sock.send(request.proxy_header(sock.getsockname()[1]), socket.MSG_NOSIGNAL)
-    sock.setblocking(False)
+    connect(sock, request.flow)
+    if request.has_proxy_header:
+        send(sock, request.proxy_header(sock.getsockname()[1]))
 
 
 def _packed(family: Family, end: End) -> tuple[bytes, int]:

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
 from meshnet.core.kernel import links
 from meshnet.core.kernel.netfilter.tracing import RuleNumbers, Tracer
 from meshnet.core.kernel.netns import Namespace
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Family, format_address
 from meshnet.core.model.errors import BusyError, ToolError
+from meshnet.core.model.observed.network import IpSet
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.rules.ruleset import RuleSet
 from meshnet.probe.cases.flows import Probe
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.subject import Subject
-from meshnet.probe.legs import of_host
+from meshnet.probe.legs import admitted, of_host
 from meshnet.probe.legs.checkpoints import Checkpoints, checkpoint_rules
 from meshnet.probe.legs.exchange import Exchange, Loss, Stage
 from meshnet.probe.legs.leg import Excuse, Leg, LegKind, ReplyRoute
@@ -51,14 +52,15 @@ def probe_legs(
     rules: Sequence[RuleSet],
     rule_numbers: Callable[[Family], RuleNumbers],
     select: Callable[[Sequence[Leg]], Sequence[Leg]] = list,
+    sets: Sequence[IpSet] = (),
 ) -> Verification:
     """Play the legs of a spec that ``select`` keeps. Raises MeshnetError if the kernel lacks what that needs."""
 
     def choose(layout: NetworkLayout) -> Sequence[Leg]:
         return select(_choose_legs(subject, scene, first_packets, layout))
 
-    result = play_legs(pod, subject, scene, choose, rules, rule_numbers)
-    notices = list(_limits(scene, result.probes))
+    result = play_legs(pod, subject, scene, choose, rules, rule_numbers, sets)
+    notices = [*result.notices, *_limits(scene, result.probes)]
     if any((probe.leg, probe.kind) == (LegKind.RETURN_PATH, OutcomeKind.WRONG_SOURCE) for probe in result.probes):
         notices.append(SOURCE_NAT_REMEDY)
     return replace(result, notices=tuple(notices))
@@ -72,6 +74,7 @@ def play_legs(
     choose: Callable[[NetworkLayout], Sequence[Leg]],
     rules: Sequence[RuleSet],
     rule_numbers: Callable[[Family], RuleNumbers],
+    sets: Sequence[IpSet] = (),
 ) -> Verification:
     """Play the legs that ``choose`` returns for a temporary network. Raises MeshnetError like ``probe_legs``."""
     with subject.testbed(pod, peer=None) as testbed, ExitStack() as cleanup:
@@ -79,8 +82,13 @@ def play_legs(
         run = LegRun(testbed, Outside(testbed, cleanup), scene, subject)
         by_family = {rule_set.family: rule_set for rule_set in rules}
         for family in subject.families:
-            run.play(legs, by_family.get(family, RuleSet(family)), rule_numbers)
-    return Verification(tuple(run.results), tuple(dict.fromkeys(run.skipped)), has_untested_legs=bool(run.skipped))
+            rule_set = by_family.get(family, RuleSet(family))
+            is_pod = subject.interception is not None and not subject.has_hosts
+            hosts = admitted.candidate_hosts(rule_set, sets, scene, testbed.layout) if is_pod else []
+            run.play(legs, rule_set, rule_numbers, hosts)
+    skipped = tuple(dict.fromkeys(run.skipped))
+    notices = tuple(dict.fromkeys(run.notices))
+    return Verification(tuple(run.results), skipped, notices=notices, has_untested_legs=bool(skipped))
 
 
 def _limits(scene: Scene, probes: Sequence[ProbeResult]) -> Iterator[str]:
@@ -114,6 +122,10 @@ class LegRun:
     def __init__(self, testbed: ProbeTestbed, outside: Outside, scene: Scene, subject: Subject) -> None:
         self.results: list[ProbeResult] = []
         self.skipped: list[SkippedCheck] = []
+        self.notices: list[str] = []
+        self._predict = partial(subject.predict, layout=testbed.layout)
+        self._blocked: dict[Leg, Loss] = {}
+        self._blocked_clients: set[tuple[int, int]] = set()  # each with the port that it called
         self._testbed = testbed
         self._outside = outside
         self._scene = scene
@@ -123,12 +135,70 @@ class LegRun:
         self._failed: set[tuple[str, Family, str]] = set()
         self._udp_stand_ins: dict[int, socket.socket] = {}
 
-    def play(self, legs: Sequence[Leg], rules: RuleSet, rule_numbers: Callable[[Family], RuleNumbers]) -> None:
-        """Play the legs of the family of ``rules``. Raises ToolError if their packets can't be traced."""
+    def play(
+        self,
+        legs: Sequence[Leg],
+        rules: RuleSet,
+        rule_numbers: Callable[[Family], RuleNumbers],
+        other_hosts: Sequence[int] = (),
+    ) -> None:
+        """Play the legs of the family of ``rules``. Raises ToolError if their packets can't be traced.
+
+        If a firewall stops a made-up host, ``other_hosts`` are tried in its place.
+        """
+        self._blocked = {}
+        if not any(leg.flow.family == rules.family for leg in legs):
+            return
+        with self._staged(legs, rules, rule_numbers) as (stage, ports):
+            for leg, pair in ports.items():
+                if self._failed:
+                    stage.checkpoints.patience = SHORT_PATIENCE_SECONDS
+                if _group(leg) not in self._failed:  # its other ports and clients would tell the same
+                    self._play_leg(stage, leg, pair, may_try_others=bool(other_hosts))
+        if self._blocked:
+            self._try_other_hosts(rules, rule_numbers, other_hosts)
+
+    def _try_other_hosts(
+        self, rules: RuleSet, rule_numbers: Callable[[Family], RuleNumbers], hosts: Sequence[int]
+    ) -> None:
+        """Play each blocked leg with other hosts, and blame the firewall only if it admits none of them."""
+        variants = {leg: self._variants(leg, hosts) for leg in self._blocked}
+        all_variants = [*self._blocked, *(variant for group in variants.values() for variant in group)]
+        with self._staged(all_variants, rules, rule_numbers) as (stage, ports):
+            for leg, loss in self._blocked.items():
+                playable = [variant for variant in variants[leg] if variant in ports]
+                if any(self._passes(stage, variant, ports[variant]) for variant in playable):
+                    self._note_other_host(leg, loss)
+                elif _group(leg) not in self._failed:
+                    self._judge_loss(leg, loss)
+
+    def _variants(self, leg: Leg, hosts: Sequence[int]) -> list[Leg]:
+        variants = [admitted.with_host(leg, host) for host in hosts]
+        if leg.kind not in admitted.FROM_CLIENT:
+            return variants
+        return [other for other in variants if self._predict(other.flow).disposition == leg.predicted.disposition]
+
+    def _passes(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> bool:
+        try:
+            self._pass(leg, server_sees=self._play_or_repeat(stage, leg, ports))
+        except (Untestable, Loss):
+            return False
+        return True
+
+    def _note_other_host(self, leg: Leg, loss: Loss) -> None:
+        assert loss.stop is not None
+        host = format_address(leg.flow.family, admitted.made_up_end(leg) or 0)
+        self.notices.append(
+            f"the firewall in {loss.stop.firewall} keeps {host} out, so an address that it admits stood in"
+        )
+
+    @contextmanager
+    def _staged(
+        self, legs: Sequence[Leg], rules: RuleSet, rule_numbers: Callable[[Family], RuleNumbers]
+    ) -> Iterator[tuple[Stage, dict[Leg, tuple[int, int]]]]:
+        """Yield the stage for one family, and the source ports of each leg that can be played on it."""
         family = rules.family
         ports = {leg: (self._reserve(leg), self._reserve(leg)) for leg in legs if leg.flow.family == family}
-        if not ports:
-            return
         with self._testbed.pod.entered(), ExitStack() as stack:
             listeners = [*self._scene.listeners, *self._open_stand_ins(list(ports), stack)]
             playable = self._add_checkpoints(family, ports, stack)
@@ -139,11 +209,7 @@ class LegRun:
             stage = Stage(
                 self._outside, checkpoints, listeners, self._proxies, proxy, always_uses_cookies, self._udp_stand_ins
             )
-            for leg in playable:
-                if self._failed:
-                    checkpoints.patience = SHORT_PATIENCE_SECONDS
-                if _group(leg) not in self._failed:  # its other ports and clients would tell the same
-                    self._play_leg(stage, leg, ports[leg])
+            yield stage, {leg: ports[leg] for leg in playable}
 
     def _reserve(self, leg: Leg) -> int:
         if leg.needs_route:
@@ -189,13 +255,26 @@ class LegRun:
         stack.enter_context(sink.probe_table(family, checkpoint_rules(family, clients, outlet, spoils_udp=False)))
         return [leg for leg in ports if leg not in arriving_udp]
 
-    def _play_leg(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> None:
+    def _play_leg(self, stage: Stage, leg: Leg, ports: tuple[int, int], *, may_try_others: bool) -> None:
         try:
             self._pass(leg, server_sees=self._play_or_repeat(stage, leg, ports))
         except Untestable as error:
             self._skip(leg, str(error))
         except Loss as loss:
-            self._judge_loss(leg, loss)
+            if may_try_others and self._may_be_about_host(leg, loss):
+                self._blocked[leg] = loss
+            else:
+                self._judge_loss(leg, loss)
+
+    def _may_be_about_host(self, leg: Leg, loss: Loss) -> bool:
+        """Return whether a firewall may have stopped the leg for its made-up address."""
+        if not (loss.turn.is_first and loss.stop and loss.stop.firewall) or admitted.made_up_end(leg) is None:
+            return False
+        client = leg.flow.source, leg.flow.port
+        if leg.kind in admitted.FROM_CLIENT:
+            self._blocked_clients.add(client)
+        # A client that may reach the proxy must reach the application too.
+        return leg.kind in admitted.TO_SERVER or client in self._blocked_clients
 
     def _judge_loss(self, leg: Leg, loss: Loss) -> None:
         problem = f"the {loss.turn.name} {loss.fate}"

@@ -91,6 +91,13 @@ def segment_frame(segment: Segment, macs: tuple[str, str]) -> bytes:
     return _build_frame(segment.family, segment.source, segment.destination, macs, transport_layer)
 
 
+def datagram_reply(received: Segment, payload: bytes, macs: tuple[str, str]) -> bytes:
+    """Build the frame that answers a datagram. ``macs`` is (source, destination)."""
+    inet, _, _ = _import_scapy()
+    datagram = inet.UDP(sport=received.port, dport=received.source_port) / payload
+    return _build_frame(received.family, received.destination, received.source, macs, datagram)
+
+
 def segment_bytes(segment: Segment) -> bytes:
     """Build the same for a raw socket, which adds the IP header itself."""
     return segment_frame(segment, (NO_MAC, NO_MAC))[TRANSPORT_OFFSET[segment.family] :]

@@ -1,7 +1,10 @@
 """Random faults of a running pod's programs. Each is a context manager like those in ``pod_faults``."""
 
+import signal
 from contextlib import contextmanager
+from functools import partial
 
+from tests.netns.probe import envoy_edits as edits
 from tests.netns.rigging.pods import LOOPBACK
 
 
@@ -20,7 +23,63 @@ def draw_program_fault(rng, running):
         moved_application(running, "a dead application", None),
         moved_application(running, "an application on localhost", LOOPBACK),
     ]
-    return rng.choice(faults)
+    kinds = [faults]
+    if setup.proxy == "envoy":
+        kinds += [inbound_faults(running), outbound_faults(running)]
+    if setup.proxy != "plain" and len(setup.families) > 1:
+        kinds.append([restarted_proxy(running, "one family", families=[f"ipv{rng.choice(setup.families)}"])])
+    if setup.has_dns:
+        kinds.append(dns_faults(running))
+    return rng.choice(rng.choice(kinds))
+
+
+def inbound_faults(running):
+    """Return faults of Envoy's inbound listener. Most of them harm only some protocols."""
+    return [
+        restarted_proxy(running, "no chain for one family", edit_envoy=edits.drop_last_family),
+        restarted_proxy(running, "a filter that waits for the client", edit_envoy=edits.wait_for_client),
+        restarted_proxy(running, "a PROXY header", edit_envoy=edits.send_proxy_header),
+        *(
+            []
+            if running.setup.protocol == "http"
+            else [restarted_proxy(running, "HTTP", envoy_flags=("--http", "8080"))]
+        ),
+    ]
+
+
+def outbound_faults(running):
+    return [
+        restarted_proxy(running, "no outbound original_dst", edit_envoy=edits.forget_outbound_destination),
+        restarted_proxy(running, "only IPv4 outbound", edit_envoy=edits.serve_only_ipv4_outbound),
+        restarted_proxy(running, "no outbound connections", edit_envoy=edits.allow_no_outbound_connection),
+        restarted_proxy(running, "an outbound header", edit_envoy=partial(edits.send_proxy_header, prefix="Pass")),
+    ]
+
+
+def dns_faults(running):
+    return [
+        restarted_agent(running, "another id", uid=1500),
+        restarted_agent(running, "only IPv4", addresses="127.0.0.1"),
+        restarted_agent(running, "a dead resolver", resolver="127.0.0.1#5399"),
+        halted_agent(running),
+    ]
+
+
+@contextmanager
+def restarted_agent(running, description, **changes):
+    running.start_agent(**changes)
+    yield f"a DNS proxy with {description}"
+    running.start_agent()
+
+
+@contextmanager
+def halted_agent(running):
+    running.agent.send_signal(signal.SIGSTOP)
+    try:
+        yield "a DNS proxy that hangs"
+    finally:
+        running.agent.send_signal(signal.SIGCONT)
+    running.start_agent()
 
 
 @contextmanager

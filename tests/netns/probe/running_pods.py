@@ -19,9 +19,12 @@ import meshnet
 from meshnet.cli.commands.envoy import envoy
 from meshnet.core.kernel import links, netns
 from meshnet.core.model.flow import Flow
+from meshnet.lab.testbed.certificate import certificate
 from meshnet.lab.testbed.installed import envoy_binary
 from meshnet.probe.traffic.client import open_as_sender
 from tests.cni.runner import call
+from tests.netns.probe import protocols
+from tests.netns.probe.protocols import CLIENT_MSS, PROTOCOLS
 from tests.netns.rigging.commands import MESHNET, as_user, meshnet_init
 from tests.netns.rigging.istio_mesh import DNSMASQ, resolves
 from tests.netns.rigging.pods import CLIENT, ELSEWHERE, INET, PASSTHROUGH, POD, REMOTE, RESOLVER
@@ -54,13 +57,12 @@ HARMLESS_FLAGS = {
 """Flags of istio-iptables, with values that leave the pod's requests intercepted."""
 
 PLAIN_PROXY = Path(__file__).with_name("plain_proxy.py")
+DNS_SERVER = (*DNSMASQ, "--log-facility=-", "--bind-interfaces", "--cache-size=0")
 APP_PORT = 8080
 SERVER_PORT = 443
 TCP = socket.SOCK_STREAM
 UDP = socket.SOCK_DGRAM
-# A proxy passes on neither of these, so they show the server that a request came directly.
-CLIENT_MSS = 700
-CLIENT_TTL = 33
+CLIENT_TTL = 33  # like CLIENT_MSS, for UDP
 SET_TTL = {4: (socket.SOL_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
 RECEIVE_TTL = {4: (socket.SOL_IP, 12), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT)}
 
@@ -77,6 +79,7 @@ class Setup:
     has_dns: bool = False
     has_udp: bool = False
     flags: tuple = ()
+    protocol: str = "plain"
 
     @classmethod
     def draw(cls, rng, installer, mode):
@@ -96,6 +99,7 @@ class Setup:
             has_dns=rng.random() < 0.4,
             has_udp=proxy == "embedded" and installer != "init" and rng.random() < 0.6,
             flags=tuple(flags) if installer == "init" else (),
+            protocol=rng.choice(PROTOCOLS),
         )
 
     def fields(self):
@@ -129,11 +133,13 @@ class RunningPod(contextlib.ExitStack):
         self.setup = setup
         self.served = 0
         self.log = folder / "proxy.log"
+        self.resolver_log = folder / "resolver.log"
         self._folder = folder
         self._spec_file = folder / "pod.json"
         self._spec_file.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception"} | setup.fields()))
         self.proxy_spec = folder / "proxy.json"
         self._proxy_stack = self.enter_context(contextlib.ExitStack())
+        self._agent_stack = self.enter_context(contextlib.ExitStack())
         self._server_stack = self.enter_context(contextlib.ExitStack())
         self._is_istio_tproxy = (setup.profile, setup.mode) == ("istio", "tproxy")
         self._kinds = (TCP, UDP) if setup.has_udp else (TCP,)
@@ -144,6 +150,8 @@ class RunningPod(contextlib.ExitStack):
                 links.add_address(self.pod.client, "lo", address[family])
         for family in {4, 6}.difference(self.setup.families):
             run(self.pod.pod, "ip", f"-{family}", "address", "flush", "eth0", "scope", "global")
+        if self.setup.protocol == "tls":
+            certificate()  # once, before any thread needs it
         self._install()
         self.start_servers()
         self.start_proxy()
@@ -180,7 +188,7 @@ class RunningPod(contextlib.ExitStack):
         for key in ("cidrs", "excludeCidrs"):  # only the istio profile takes those of a family that the pod lacks
             fields.get("outbound", {}).pop(key, None)
         for section, values in (changes | {"sidecar": {"uids": [uid], "gids": [uid]}}).items():
-            fields[section] = fields.get(section, {}) | values
+            fields[section] = fields.get(section, {}) | values if isinstance(values, dict) else values
         self.proxy_spec.write_text(json.dumps(fields))
 
         user = as_user(uid, "--inh-caps=+net_admin", "--ambient-caps=+net_admin") if has_capability else as_user(uid)
@@ -209,20 +217,27 @@ class RunningPod(contextlib.ExitStack):
         return envoy_binary(), "--disable-hot-restart", "--concurrency", "1", "--config-yaml", json.dumps(config)
 
     def _start_dns(self):
-        common = (*DNSMASQ, "--log-facility=-", "--bind-interfaces", "--cache-size=0")
-        address = RESOLVER[self.setup.families[0]]
         addresses = ",".join(RESOLVER[family] for family in self.setup.families)
-        resolver = (*common, f"--listen-address={addresses}", "--host-record=open.test,203.0.113.9")
-        self._start(self.pod.client, resolver, self._folder / "resolver.log", "started")
-        if not self.setup.has_dns:
-            return
-        agent = ("--listen-address=127.0.0.1,::1", "--port=15053", "--host-record=mesh.test,240.240.0.1")
-        argv = (*as_user(1337), *common, *agent, f"--server={address}")
-        self._start(self.pod.pod, argv, self._folder / "agent.log", "started")
+        resolver = (
+            *DNS_SERVER,
+            f"--listen-address={addresses}",
+            "--host-record=open.test,203.0.113.9",
+            "--log-queries",
+        )
+        _start(self, self.pod.client, resolver, self.resolver_log)
+        if self.setup.has_dns:
+            self.start_agent()
 
-    def _start(self, namespace, argv, log, ready):
-        process = self.enter_context(background(argv, namespace=namespace, log=log))
-        wait_until(lambda: ready in log.read_text(), process=process, explain=lambda: log.read_text()[-900:])
+    def stop_agent(self):
+        self._agent_stack.close()
+
+    def start_agent(self, *, uid=1337, addresses="127.0.0.1,::1", resolver=None):
+        """Start or restart the DNS proxy."""
+        self.stop_agent()
+        resolver = resolver or RESOLVER[self.setup.families[0]]
+        options = (f"--listen-address={addresses}", "--port=15053", "--host-record=mesh.test,240.240.0.1")
+        argv = (*as_user(uid), *DNS_SERVER, *options, f"--server={resolver}")
+        self.agent = _start(self._agent_stack, self.pod.pod, argv, self._folder / "agent.log")
 
     def start_servers(self, addresses=POD):
         """Start or restart the remote server, and the application if it has ``addresses``."""
@@ -257,16 +272,14 @@ class RunningPod(contextlib.ExitStack):
         for key in selector.get_map().values():
             key.fileobj.close()
 
-    def _accept(self, selector, server):
+    def _accept(self, _, server):
         self.served += 1
-        selector.register(server.accept()[0], selectors.EVENT_READ, self._respond)
+        protocol = self.setup.protocol if server.getsockname()[1] == APP_PORT else "plain"
+        threading.Thread(target=self._respond, args=(protocol, server.accept()[0]), daemon=True).start()
 
-    def _respond(self, selector, connection):
-        selector.unregister(connection)
-        with connection:
-            connection.recv(10)
-            is_direct = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= CLIENT_MSS
-            connection.send(b"bypass" if is_direct else connection.getpeername()[0].encode())
+    def _respond(self, protocol, connection):
+        with connection, contextlib.suppress(OSError):
+            protocols.serve(protocol, connection)
 
     def _echo(self, _, server):
         _, ((_, _, ttl),), _, client = server.recvmsg(100, 64, socket.MSG_DONTWAIT)
@@ -279,8 +292,11 @@ class RunningPod(contextlib.ExitStack):
         requests = {}
         for family in self.setup.families:
             for kind in self._kinds:
+                protocol = self.setup.protocol if kind == TCP else "plain"
                 for source in (CLIENT[family], REMOTE[family]):
-                    ask = partial(_request, self.pod.client, family, kind, source, (POD[family], APP_PORT))
+                    ask = partial(
+                        _request, self.pod.client, family, kind, source, (POD[family], APP_PORT), protocol=protocol
+                    )
                     seen = source if self.setup.keeps_source else PASSTHROUGH[family]
                     requests[f"{kind.name} from {source}"] = ask, seen
                 ask = partial(_request, self.pod.pod, family, kind, "", (ELSEWHERE[family], SERVER_PORT))
@@ -311,8 +327,7 @@ class RunningPod(contextlib.ExitStack):
             sock.settimeout(seconds)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, CLIENT_MSS)
             sock.connect((POD[family], APP_PORT))
-            sock.send(b"who")
-            return sock.recv(100) not in (b"", b"bypass")
+            return protocols.ask(self.setup.protocol, sock) not in ("", "bypass")
 
     def wrong_requests(self, seconds):
         """Return what each request got that failed, bypassed the proxy or showed the wrong address."""
@@ -337,12 +352,19 @@ class RunningPod(contextlib.ExitStack):
             return "" if self.served > served else "the application didn't accept a silent client"
 
 
+def _start(stack, namespace, argv, log):
+    log.write_text("")
+    process = stack.enter_context(background(argv, namespace=namespace, log=log))
+    wait_until(lambda: "started" in log.read_text(), process=process, explain=lambda: log.read_text()[-900:])
+    return process
+
+
 def _open(namespace, family, kind):
     with namespace.entered():
         return socket.socket(INET[family], kind)
 
 
-def _request(namespace, family, kind, source, target, seconds):
+def _request(namespace, family, kind, source, target, seconds, protocol="plain"):
     with _open(namespace, family, kind) as sock:
         sock.settimeout(seconds)
         sock.setsockopt(*SET_TTL[family], CLIENT_TTL)
@@ -351,8 +373,7 @@ def _request(namespace, family, kind, source, target, seconds):
         if source:
             sock.bind((source, 0))
         sock.connect(target)
-        sock.send(b"who")
-        return sock.recv(100).decode()
+        return protocols.ask(protocol, sock)
 
 
 def _look_up(namespace, family, kind, name, seconds):

@@ -1,4 +1,4 @@
-"""verify --connect makes one real connection, and the programs' faults are named with a fix."""
+"""verify --connect makes real connections, and the programs' faults are named with a fix."""
 
 import contextlib
 import json
@@ -70,14 +70,16 @@ def faults(pod):
 
 @pytest.mark.parametrize("habit", ["answers", "greets", "closes"])
 @pytest.mark.parametrize("setup", [KEPT, HIDDEN], ids=["kept", "hidden"])
-def test_the_application_sees_one_silent_connection(pod, start, tmp_path, setup, habit):
+def test_the_application_sees_the_control_and_two_clients(pod, start, tmp_path, setup, habit):
     start(setup)
     links.write_sysctl(pod.pod, "net.ipv4.conf.eth0.rp_filter", 1)
     before = snapshot(pod.pod)
     with application(pod, tmp_path, habit) as (_, log):
         connection = connect(pod, 9000)
         assert connection.application_saw == (connection.client if setup.keeps_source else "127.0.0.6")
-        assert log() == [f"client {connection.application_saw}"]
+        clients = [line.split()[1] for line in log() if line.startswith("client")]
+        assert clients[:2] == [POD[4], connection.application_saw] and len(clients) == 3
+        assert log().count("request GET") == (3 if habit == "answers" else 0)
     assert snapshot(pod.pod) == before
 
 
@@ -86,7 +88,7 @@ def test_an_http_listener_that_reuses_its_connection(pod, start, tmp_path):
     running.start_proxy(envoy_flags=("--http", "9000"))
     with application(pod, tmp_path, "answers") as (_, log):
         assert [connect(pod, 9000).application_saw for _ in range(2)] == ["127.0.0.6"] * 2
-        assert log() == ["client 127.0.0.6", "request HEAD", "request HEAD"]
+        assert log().count("client 127.0.0.6") == 1 and log().count("request GET") == 6
     assert "no application listens" in connect(pod, 9000).problem
 
 
@@ -132,7 +134,7 @@ def test_stopped_programs_fail_beside_health_probes(pod, start, tmp_path):
     with application(pod, tmp_path, "greets") as (process, _):
         with background([sys.executable, "-c", probe], namespace=pod.pod):
             running.proxy.send_signal(signal.SIGSTOP)
-            assert connect(pod, 9000).problem == "the proxy has the connection, but does not pass it on"
+            assert connect(pod, 9000).problem.endswith("the proxy does not pass a silent client on")
         running.start_proxy()
         process.send_signal(signal.SIGSTOP)
         assert "does not take" in connect(pod, 9000).problem

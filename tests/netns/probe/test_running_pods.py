@@ -18,7 +18,7 @@ from tests.netns.rigging.snapshot import snapshot
 from tests.seed import SEED
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("envoy", "dnsmasq")]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("envoy", "dnsmasq", "openssl")]
 
 DRAWS_PER_POD = 3
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
@@ -43,7 +43,9 @@ def test_verify_agrees_with_real_requests(pod, tmp_path, installer, mode, seed):
                 has_losses = bool(result.rules_missing or result.routes_missing)
                 passes = replace(result, rules_missing=(), routes_missing=()).ok
                 seconds = 10 if passes else 1
-                wrong = running.wrong_requests(seconds) or running.wrong_greeting(seconds)
+                wrong = running.wrong_requests(seconds)
+                if not (wrong or passes) and draw is draw_fault:  # the probes stand for every protocol
+                    wrong = running.wrong_greeting(seconds)
                 if wrong:
                     agrees = not passes
                 else:

@@ -1,0 +1,153 @@
+"""Send one query from a made-up application through the DNS proxy, and answer it in place of the proxy's resolver.
+
+The name is a random number under ``.invalid``. The rules recognise each datagram that has this name, whichever resolver
+the proxy asks, and leave all other queries alone. Digits survive a resolver that changes the case of letters.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+
+from meshnet.core.kernel.netlink import conntrack
+from meshnet.core.kernel.packet_headers import UDP_HEADER_BYTES, Segment
+from meshnet.core.model.cidr import LOOPBACK, Family, format_address
+from meshnet.core.model.flow import Flow
+from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_dropped
+from meshnet.probe.connect.outbound import outbound_result
+from meshnet.probe.outcome_kind import OutcomeKind
+from meshnet.probe.stage_results import ConnectionResult, Path, Status
+from meshnet.probe.traffic import craft
+from meshnet.probe.traffic.client import open_as_sender
+from meshnet.probe.traffic.connections import readable
+from meshnet.probe.traffic.frames import parse_frame
+from meshnet.probe.traffic.network import ProbeTestbed
+from meshnet.proxy.wire import dns_message
+
+LABEL_DIGITS = 15
+"""With its length, the label then has the 128 bits that one nft match can compare."""
+
+TRY_SECONDS = 2.5
+TRIES = 2
+ALL_PROTOCOLS = 3
+MAX_DATAGRAM_BYTES = 4096
+ANSWERED_ADDRESS = "192.0.2.1"
+DOCKER_RESOLVER = "127.0.0.11"
+"""It may pass queries on from outside the pod, where no rule of ours can hold them."""
+
+RCODES = {0: "an address", 2: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
+RESOLVED = (0, 3)
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """``rcode`` is that of the reply. ``forwarded`` are the queries that reached the made-up resolver."""
+
+    forwarded: list[Segment]
+    rcode: int | None = None
+    is_refused: bool = False
+    has_looped: bool = False
+    is_held: bool = False
+
+
+def look_up(testbed: ProbeTestbed, flow: Flow, uplink: str) -> ConnectionResult:
+    """Send the flow's query, and return the verdict. Replies arrive on ``uplink``. Call this in the pod."""
+    attach_servers(testbed, uplink)
+    label = "".join(secrets.choice("0123456789") for _ in range(LABEL_DIGITS))
+    source_port = testbed.reserve(flow, testbed.client_ports())
+    evidence = _Evidence([])
+    with ExitStack() as stack:
+        for family in testbed.families:
+            _divert(testbed, family, label, source_port, stack)
+        _converse(testbed, flow, label, source_port, evidence)
+        if evidence.rcode not in RESOLVED:
+            evidence.has_looped = any(has_dropped(family, LOOPED) for family in testbed.families)
+            evidence.is_held = any(has_dropped(family, HELD) for family in testbed.families)
+    _forget(evidence.forwarded)
+    return _judge(flow, evidence, source_port, testbed.spec.dns.port)
+
+
+def _divert(testbed: ProbeTestbed, family: Family, label: str, source_port: int, stack: ExitStack) -> None:
+    name = bytes([len(label)]) + label.encode()
+    offset = UDP_HEADER_BYTES + dns_message.HEADER.size
+    ours = f"meta l4proto udp @th,{8 * offset},{8 * len(name)} 0x{name.hex()}"
+    loopback = LOOPBACK[family]
+    own = [
+        address for address in testbed.layout.own_addresses if address[0] == family and not loopback.contains(*address)
+    ]
+    pod = ", ".join([str(loopback), *(format_address(*address) for address in own)])
+    leaving = f"{IP[family]} daddr != {{ {pod} }}"
+    looping = f"udp dport {testbed.spec.dns.port} udp sport != {source_port} {IP[family]} daddr {{ {pod} }}"
+    held = f"ip daddr {DOCKER_RESOLVER}" if family == 4 else ""
+    stack.enter_context(diverting(testbed, family, ours, leaving=leaving, looping=looping, held=held))
+
+
+def _converse(testbed: ProbeTestbed, flow: Flow, label: str, source_port: int, evidence: _Evidence) -> None:
+    query = dns_message.build_query(f"{label}.invalid", dns_message.A)
+    with testbed.peer.entered():
+        resolver = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ALL_PROTOCOLS))
+    with resolver, open_as_sender(flow) as client:
+        resolver.bind((testbed.veths[0].peer_interface, ALL_PROTOCOLS))
+        client.bind((format_address(flow.family, flow.source), source_port))
+        try:
+            client.connect((format_address(flow.family, flow.destination), flow.port))
+            for _ in range(TRIES):
+                with suppress(PermissionError):  # a rule has dropped it
+                    client.send(query)
+                for sock in readable(resolver, client, seconds=TRY_SECONDS):
+                    if sock is resolver:
+                        _answer(testbed, resolver, evidence)
+                    elif len(reply := client.recv(MAX_DATAGRAM_BYTES)) >= dns_message.HEADER.size:
+                        evidence.rcode = reply[3] & dns_message.RCODE_MASK
+                        return
+        except OSError:
+            evidence.is_refused = True
+
+
+def _answer(testbed: ProbeTestbed, resolver: socket.socket, evidence: _Evidence) -> None:
+    """Answer a frame on the temporary link. Frames, unlike a socket, serve any address and port."""
+    segment = parse_frame(resolver.recv(MAX_DATAGRAM_BYTES))
+    query = dns_message.parse_query(segment.payload) if segment and segment.transport == "udp" else None
+    if segment is None or query is None:
+        return
+    evidence.forwarded.append(segment)
+    records = (
+        dns_message.address_records(dns_message.A, [ANSWERED_ADDRESS]) if query.record_type == dns_message.A else []
+    )
+    veth = testbed.veths[0]
+    resolver.send(craft.datagram_reply(segment, dns_message.build_reply(query, records), (veth.peer_mac, veth.pod_mac)))
+
+
+def _forget(forwarded: list[Segment]) -> None:
+    for segment in forwarded:
+        ends = (segment.source, segment.source_port), (segment.destination, segment.port)
+        may_match = conntrack.mentioning(segment.family, (), [segment.source_port])
+        entries = conntrack.iter_entries(segment.family, (socket.IPPROTO_UDP,), may_match)
+        conntrack.delete_entries([entry for entry in entries if entry.original == ends])
+
+
+def _judge(flow: Flow, evidence: _Evidence, source_port: int, proxy_port: int) -> ConnectionResult:
+    def result(status: Status, kind: OutcomeKind, problem: str = "", **details: str) -> ConnectionResult:
+        return outbound_result(flow, status, kind, problem, path=Path.DNS, **details)
+
+    if any((query.source, query.source_port) == (flow.source, source_port) for query in evidence.forwarded):
+        return result(Status.FAILED, OutcomeKind.DIRECT, "the query goes to the resolver directly")
+    if evidence.rcode is not None and evidence.rcode in RESOLVED:
+        return result(Status.PASSED, OutcomeKind.DNS_PROXY, answer=RCODES[evidence.rcode])
+    if evidence.has_looped:
+        problem = "the DNS proxy's own query is sent back to the DNS proxy"
+        fix = "give the DNS proxy a user or group that `sidecar` names, and a resolver other than itself"
+        return result(Status.FAILED, OutcomeKind.MISROUTED, problem, fix=fix)
+    if evidence.is_refused:
+        return result(Status.FAILED, OutcomeKind.REJECTED, f"the query to the DNS proxy's port {proxy_port} is refused")
+    if evidence.is_held:
+        return result(Status.SKIPPED, OutcomeKind.OTHER, "the DNS proxy's query cannot be led to a made-up resolver")
+    if evidence.rcode is not None:
+        error = RCODES.get(evidence.rcode, f"error {evidence.rcode}")
+        reason = f"the DNS proxy answers {error}, which may be its policy for an unknown name"
+        return result(Status.SKIPPED, OutcomeKind.OTHER, reason)
+    if evidence.forwarded:
+        return result(Status.FAILED, OutcomeKind.LOST_REPLY, "the resolver answers, but the application gets no reply")
+    return result(Status.FAILED, OutcomeKind.DROPPED, "the DNS proxy neither answers the query nor passes it on")
