@@ -75,7 +75,8 @@ nav:
           - Limits, exit codes and permissions: reference/commands.md
           - Warnings, backends and the store: reference/apply.md
           - The service: reference/service.md
-          - Status, metrics and verify: reference/monitoring.md
+          - Status and metrics: reference/monitoring.md
+          - Verify: reference/verify.md
           - A pod's record: reference/record.md
           - The CNI plugin: reference/cni.md
       - Proxies:

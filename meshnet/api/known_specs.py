@@ -92,7 +92,7 @@ def recorded_spec(session: Session) -> Spec | None:
 def spec_of_rules(session: Session) -> Spec | None:
     """Return the spec that a pod's rules add up to, or None if it has none. Raises UsageError if they don't add up."""
     from meshnet.core.spec.recover.fields import recover_spec
-    from meshnet.diagnosis.observe.namespace import read_namespace
+    from meshnet.diagnosis.observe.loaded_rules import read_namespace
 
     loaded, _ = read_namespace(session.namespace)
     assert loaded.network is not None

@@ -19,7 +19,7 @@ from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption as Backend
 from meshnet.core.reconciler.session import Session
 from meshnet.diagnosis.explain.prediction import Predictor
-from meshnet.diagnosis.observe.namespace import read_namespace
+from meshnet.diagnosis.observe.loaded_rules import read_namespace
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.packet_path import describe_trace
 from meshnet.diagnosis.pod import PodSettings
@@ -52,7 +52,8 @@ def verify(
     This works whether or not the application and the proxy are running. ``peer`` is the namespace to send inbound
     packets from, by default a temporary one. ``progress`` is called with (packets done, total).
 
-    ``connect`` is a port of the application, or several. Each gets one real connection through the running proxy.
+    ``connect`` is a port of the application, or several. Each gets a few real connections, directly and through
+    the running proxy. One outbound connection and one DNS query then go through the proxy to made-up servers.
 
         result = meshnet.verify(netns="pod", connect=8080)
         assert result, result.answer
@@ -74,7 +75,7 @@ def verify_session(
     progress: Callable[[int, int], None] = lambda *_: None,
     ports: tuple[int, ...] = (),
 ) -> Verification:
-    """Verify each spec in an open session, and return one result. Each of ``ports`` gets a real connection."""
+    """Verify each spec in an open session, and return one result. Each of ``ports`` gets real connections."""
     if ports and not any(isinstance(spec, Spec) for spec in known.specs):
         raise UsageError(
             "--connect tests a pod's sidecar, and a Host spec has none",

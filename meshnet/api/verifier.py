@@ -9,11 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from meshnet.api.verify_stages.conclusions import add_advice, overrule_deductions
-from meshnet.api.verify_stages.connections import make_connections
 from meshnet.api.verify_stages.coverage import SIMULATED_LEGS as SIMULATED_LEGS
 from meshnet.api.verify_stages.earlier_pods import as_its_writer_read_it
 from meshnet.api.verify_stages.probes import send_probes
-from meshnet.api.verify_stages.programs import examine_programs
 from meshnet.api.verify_stages.rules import NO_CLASH_RULES as NO_CLASH_RULES
 from meshnet.api.verify_stages.rules import NO_SEAL as NO_SEAL
 from meshnet.api.verify_stages.rules import check_rules
@@ -28,11 +26,34 @@ from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import Verification, merge
 from meshnet.probe.stage_results import StageResult, Status
 
+
+def _examine_programs(target: Target) -> Verification:
+    spec = target.subject.interception
+    if spec is None or not spec.is_only_a_sidecar:
+        raise CannotRun("the spec is not a sidecar's")
+    if not target.scene.proxy_sockets:
+        raise CannotRun("no proxy is running")
+    from meshnet.api.verify_stages.programs import examine_programs  # it loads much of doctor
+
+    return examine_programs(target, spec)
+
+
+def _make_connections(target: Target) -> Verification:
+    spec = target.subject.interception
+    if spec is None:
+        raise CannotRun("the spec is not a sidecar's")
+    if not target.ports:
+        raise CannotRun("no port is named with --connect")
+    from meshnet.api.verify_stages.connections import make_connections
+
+    return make_connections(target, spec)
+
+
 STAGES: dict[str, Callable[[Target], Verification]] = {
     "rules": check_rules,  # the kernel's rules and routes are the spec's
     "probes": send_probes,  # they carry a proxy that follows the spec
-    "programs": examine_programs,  # the running proxy and application don't contradict it
-    "connect": make_connections,  # real traffic gets through, and fares no worse than without the proxy
+    "programs": _examine_programs,  # the running proxy and application don't contradict it
+    "connect": _make_connections,  # real traffic gets through, and fares no worse than without the proxy
 }
 
 

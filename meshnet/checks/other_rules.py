@@ -50,7 +50,7 @@ class Reading:
 
     @cached_property
     def parsed(self) -> tuple[LoadedRules, ActiveRules]:
-        from meshnet.diagnosis.observe.namespace import read_namespace
+        from meshnet.diagnosis.observe.loaded_rules import read_namespace
 
         return read_namespace(self.session.namespace)
 

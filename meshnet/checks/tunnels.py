@@ -9,7 +9,7 @@ from meshnet.core.model.text import printable
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings.tunnels import check_tunnels
 from meshnet.diagnosis.doctor.report import Finding
-from meshnet.diagnosis.observe.namespace import read_namespace
+from meshnet.diagnosis.observe.loaded_rules import read_namespace
 from meshnet.diagnosis.observe.wireguard import read_wireguard
 from meshnet.diagnosis.pod import FAMILIES, PodSettings
 from meshnet.diagnosis.snapshot import Snapshot

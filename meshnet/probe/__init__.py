@@ -1,11 +1,11 @@
 """Send real packets through a namespace and observe where they go, for ``verify`` and ``trace``.
 
-``verify`` identifies a listener from its SYN-ACK: each test listener announces a different maximum segment size. It
-doesn't need to complete the handshake, so it can use any source address.
+    cases/           chooses the flows to probe, each with the spec's prediction
+    first_packets/   sends the first packet of each, to test listeners or under the kernel's trace
+    legs/            tests both directions of the connections that a request needs
+    checks/          tests rarer cases, such as the port clash
+    connect/         makes real connections. Only these reach the pod's programs
+    traffic/         builds the packets, sockets and temporary links for all of them
 
-For a ``Host``, or beside a running server, it reads the kernel's trace instead, and ``traffic/sink.py`` drops each
-probe at the end. ``cases/captures.py`` picks flows whose prediction changes without the rule.
-
-Those probes end with their first packet. ``legs`` then tests both directions of the connections that a request needs.
-No program notices any of this. Only ``connect`` makes a real connection.
+``api/verifier.py`` runs these as stages, and ``report.py`` puts their findings into words.
 """

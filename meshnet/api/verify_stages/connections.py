@@ -10,6 +10,7 @@ from meshnet.api.verify_stages.proxy_facts import inbound_facts, outbound_facts
 from meshnet.api.verify_stages.target import CannotRun, Target
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.flow import Flow
+from meshnet.core.model.spec import Spec
 from meshnet.probe.connect.run import Connector
 from meshnet.probe.legs.admitted import named_ranges
 from meshnet.probe.legs.leg import Leg
@@ -20,13 +21,8 @@ from meshnet.probe.stage_results import ConnectionResult, Status
 DECIDES_FIRST = (Status.FAILED, Status.PASSED, Status.SKIPPED)
 
 
-def make_connections(target: Target) -> Verification:
+def make_connections(target: Target, spec: Spec) -> Verification:
     """Connect to each port, and then send an outbound connection and a DNS query."""
-    spec = target.subject.interception
-    if spec is None:
-        raise CannotRun("the spec is not a sidecar's")
-    if not target.ports:
-        raise CannotRun("no port is named with --connect")
     rehearse = partial(_rehearse, target)
     connector = Connector(
         target.namespace, spec, target.subject.families, target.scene, rehearse, _names_addresses(target)

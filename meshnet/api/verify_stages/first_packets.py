@@ -13,7 +13,6 @@ from meshnet.core.kernel.process.run import find_program
 from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.spec import Spec
-from meshnet.host.health.supervised import connect_workers
 from meshnet.probe.checks.own_proxy import check_proxy
 from meshnet.probe.first_packets.by_tracing import UNREACHED, verify_by_tracing
 from meshnet.probe.first_packets.with_listeners import verify_with_listeners
@@ -125,6 +124,8 @@ def _with_dry_runs(target: Target, traced: Verification) -> Verification:
 
 
 def _ask_proxy(target: Target, server: str, traced: Sequence[ProbeResult]) -> Verification:
+    from meshnet.host.health.supervised import connect_workers  # only a Host has workers, and it loads much of them
+
     try:
         with connect_workers(target.namespace, server) as reports:
             if not reports:

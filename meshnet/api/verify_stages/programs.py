@@ -37,13 +37,8 @@ RESTART = "restart meshnet's sidecar with the spec of these rules"
 FIXES_BY_PROGRAM = {"envoy": ENVOY_FIXES, sidecar.PROGRAM: dict.fromkeys(FIXES, RESTART)}
 
 
-def examine_programs(target: Target) -> Verification:
+def examine_programs(target: Target, spec: Spec) -> Verification:
     """Return the evidence that the pod's programs break its spec."""
-    spec = target.subject.interception
-    if spec is None or not spec.is_only_a_sidecar:
-        raise CannotRun("the spec is not a sidecar's")
-    if not target.scene.proxy_sockets:
-        raise CannotRun("no proxy is running")
     programs = target.programs
     if not (programs.proxy or programs.configured):
         raise CannotRun("the proxy's process and configuration can't be seen from here", noting(*programs.gaps))

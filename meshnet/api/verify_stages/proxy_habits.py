@@ -69,6 +69,8 @@ class HabitFinder:
 
     def _as_configured(self, listener: EnvoyListener, request: Flow) -> Habit | None:
         is_fully_read = listener.program in FULLY_READ
+        if request.family in listener.filters.unserved_families(request.port):
+            return None
         if listener.original_source:
             is_mark_known = is_fully_read and (listener.mark or not listener.has_socket_marks)
             return Habit(Basis.CONFIGURATION, request.source, listener.mark if is_mark_known else None)

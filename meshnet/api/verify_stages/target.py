@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from typing import TYPE_CHECKING
 
-from meshnet.api.verify_stages.running import RunningPrograms, read_running_programs
 from meshnet.core.compiler.intent.real_addresses import with_admitted
 from meshnet.core.compiler.pipeline import compile_policy, resolve, translate
 from meshnet.core.kernel.netfilter.admitted_sets import read_admitted
@@ -25,16 +25,18 @@ from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.diagnosis.conversations.capture_rules import proxy_target, target_ports
 from meshnet.diagnosis.observe.active_rules import ActiveRules
 from meshnet.diagnosis.observe.agreement.changed_facts import report_changed_facts
-from meshnet.diagnosis.observe.namespace import read_namespace
+from meshnet.diagnosis.observe.loaded_rules import read_namespace
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host import applied_specs
-from meshnet.host.health.proxies import read_applications
 from meshnet.probe.cases.backends import locate
 from meshnet.probe.cases.subject import Subject, without_cgroups
 from meshnet.probe.checks.own_proxy import groups_with_rules
 from meshnet.probe.legs.scene import read_scene
 from meshnet.probe.results import Verification
 from meshnet.probe.traffic.network import forget_killed_run
+
+if TYPE_CHECKING:
+    from meshnet.api.verify_stages.running import RunningPrograms
 
 LOOPBACK_DOWN = "lo is down, so no local connection works; run `ip link set lo up` in the namespace"
 
@@ -119,6 +121,8 @@ class Target:
     @cached_property
     def programs(self) -> RunningPrograms:
         """The pod's proxy and applications. Only an ``Interception`` has them."""
+        from meshnet.api.verify_stages.running import read_running_programs  # an idle pod doesn't need it
+
         assert self.subject.interception is not None
         return read_running_programs(self.namespace, self.subject.interception, self.network)
 
@@ -185,8 +189,11 @@ class Target:
 
     def _fit_to_scene(self, subject: Subject) -> Subject:
         """Add unwrap's targets. Leave out a family that a pod doesn't use, where its proxy or mesh needn't serve it."""
-        backends = locate(read_applications(self.namespace, self.spec.name), self.scene.listeners)
-        subject = replace(subject, backends=tuple(backends))
+        if subject.has_hosts or self.pod_spec is None or not self.pod_spec.is_only_a_sidecar:
+            from meshnet.host.health.proxies import read_applications  # it loads the proxy's settings
+
+            backends = locate(read_applications(self.namespace, self.spec.name), self.scene.listeners)
+            subject = replace(subject, backends=tuple(backends))
         in_use = tuple(family for family in subject.families if family in self.scene.families_in_use)
         if in_use and not subject.has_hosts and (self.scene.proxy_sockets or self.has_foreign_rules):
             return replace(subject, families=in_use)

@@ -1,4 +1,4 @@
-"""``meshnet verify``: test the rules with packets, and a running pod with a real connection."""
+"""``meshnet verify``: test the rules with packets, and a running pod with real connections."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
     "--connect",
     type=PORT,
     multiple=True,
-    help="Also make one real connection to this port of the application. Can be repeated.",
+    help="Also make real connections to this port of the application, and outbound. Can be repeated.",
 )
 @click.option("--peer", metavar="NAME|PATH", help="Namespace to send inbound packets from.  [default: a temporary one]")
 @backend_option
@@ -44,7 +44,8 @@ def verify(spec: str | None, output_format: str, verbose: bool, **options: Any) 
 
     It tests both directions of each leg: client to proxy, proxy to application, and outbound. It also compares a
     running proxy's ids, sockets and configuration with the spec. The programs see no test packet, and test listeners
-    stand in for those that aren't running. Only --connect shows that traffic gets through them.
+    stand in for those that aren't running. Only --connect shows that traffic gets through them: it connects
+    to the application directly and then through the proxy, which must do no worse.
 
     The exit code is 1 if a packet or connection goes wrong, if a rule or route is missing, if a program contradicts
     the spec, or if nothing could be tested.

@@ -12,7 +12,7 @@ from meshnet.core.kernel.netlink.neighbours import silent_neighbours
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
 from meshnet.core.kernel.tun import find_tun_owners
 from meshnet.core.model.cidr import LOOPBACK, Family
-from meshnet.core.model.errors import MeshnetError, UnsupportedError, describe_error
+from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.observed.health import MAX_MISSING_SENDERS, MissingSender, ProxyHealth
 from meshnet.core.model.observed.inbound_listener import InboundListener
@@ -23,19 +23,19 @@ from meshnet.core.model.observed.pod_state import PodState
 from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
 from meshnet.core.model.observed.relay_sockets import is_relay_socket
 from meshnet.core.model.observed.sockets import ListeningSocket
-from meshnet.diagnosis.cgroups import Cgroups, with_stale_cgroups
+from meshnet.diagnosis.cgroups import Cgroups
 from meshnet.diagnosis.containers import ContainerHost
 from meshnet.diagnosis.observe.active_rules import (
-    ActiveRules,
     RuleDumps,
     parse_rule_dumps,
-    read_active_rules,
     read_rule_dumps,
 )
 from meshnet.diagnosis.observe.bindable_ports import read_first_bindable_ports
 from meshnet.diagnosis.observe.cgroups import read_cgroups
 from meshnet.diagnosis.observe.container_host import TUNNEL_KINDS, read_container_host
 from meshnet.diagnosis.observe.host import conntrack_usage, read_network_config
+from meshnet.diagnosis.observe.loaded_rules import read_namespace as read_namespace
+from meshnet.diagnosis.observe.loaded_rules import to_loaded_rules
 from meshnet.diagnosis.observe.lost_rules import read_lost_rules
 from meshnet.diagnosis.observe.missing_interfaces import missing_interfaces
 from meshnet.diagnosis.observe.pod_state import read_pod_state
@@ -47,7 +47,6 @@ from meshnet.diagnosis.observe.stored_listeners import open_listeners
 from meshnet.diagnosis.observe.traffic import read_activity
 from meshnet.diagnosis.observe.wireguard import read_wireguard
 from meshnet.diagnosis.snapshot import Attached, InterfaceInfo, Snapshot, Unseen, WireGuard
-from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.health.proxies import read_health
 from meshnet.host.health.senders import read_missing_senders
 from meshnet.host.store import read_store
@@ -58,35 +57,6 @@ MAX_ATTACHED = 8
 MAX_SILENT_NEIGHBOURS = 1000
 NAMESPACE_OPTIONS = {"current": "", "name": " --netns {}", "path": " --netns {}", "pid": " --pid {}"}
 COMMAND_PREFIXES = {"current": "", "pid": "nsenter -t {} -n ", "name": "ip netns exec {} ", "path": "nsenter --net={} "}
-
-
-def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[LoadedRules, ActiveRules]:
-    """Read a namespace, and return (model for the simulator, active rules).
-
-    With ``for_tracing``, raises UnsupportedError if several backends have rules and their evaluation order is unknown.
-    """
-    active_rules = read_active_rules(namespace)
-    if for_tracing and active_rules.order_warnings:
-        hint = "keep all rules in one backend; `meshnet doctor` shows which backends are in use"
-        raise UnsupportedError([f"cannot trace: {warning}" for warning in active_rules.order_warnings], hint=hint)
-    has_mesh_tables = any(counts["nftables"] for counts in active_rules.interception_counts.values())
-    if for_tracing and has_mesh_tables and active_rules.has_legacy_rules:
-        raise UnsupportedError(
-            "cannot trace a namespace that has rules in both iptables-legacy and nftables",
-            hint="use `meshnet explain` to simulate the packet instead",
-        )
-    cgroups = read_cgroups(active_rules.dumps) if active_rules.dumps else Cgroups()
-    return _loaded_rules(namespace.ref, active_rules, read_network_config(namespace), cgroups), active_rules
-
-
-def _loaded_rules(
-    ref: NamespaceRef, active_rules: ActiveRules, network: NetworkConfig, cgroups: Cgroups
-) -> LoadedRules:
-    notes = (*active_rules.notes, *active_rules.order_warnings)
-    rules = tuple(with_stale_cgroups(rule_set, cgroups) for rule_set in active_rules.rules)
-    if rules != active_rules.rules:
-        notes += ("a rule refers to a cgroup that has been deleted since it was loaded (see meshnet doctor)",)
-    return LoadedRules(str(ref), rules, notes=notes, network=network, unread=active_rules.unread)
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +224,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
     active_rules = parse_rule_dumps(observation.dumps)
     ref, programs = observation.ref, observation.programs
     return Snapshot(
-        _loaded_rules(ref, active_rules, observation.network, observation.cgroups),
+        to_loaded_rules(ref, active_rules, observation.network, observation.cgroups),
         _listeners(programs.sockets, observation.network),
         programs.connections,
         programs.processes,

@@ -47,17 +47,17 @@ def diverting(
     looping: str,
     loop_priority: int = LAST_PRIORITY,
     held: str = "",
-    sets: str = "",
+    extra: str = "",
 ) -> Iterator[None]:
     """Of the packets that match ``ours``, divert the ``leaving`` ones, and drop the ``looping`` and ``held`` ones.
 
-    These are nft matches, which may use the definitions in ``sets``. They see a packet after NAT, unless
+    These are nft matches, and ``extra`` has further sets or chains. They see a packet after NAT, unless
     ``loop_priority`` says otherwise. Call this in the pod.
     """
     outlet = testbed.layout.main.interface
     hold = f"{ours} {held} goto {HELD}" if held else ""
     rules = f"""
-        {sets}
+        {extra}
         chain {HELD} {{ counter drop; }}
         chain {LOOPED} {{ counter drop; }}
         chain loops {{ type filter hook output priority {loop_priority}; {ours} {looping} goto {LOOPED}; }}
@@ -76,7 +76,7 @@ def diverting(
         yield
 
 
-def has_dropped(family: Family, chain: str) -> bool:
-    """Return whether ``HELD`` or ``LOOPED`` has dropped a packet."""
+def has_counted(family: Family, chain: str) -> bool:
+    """Return whether a chain such as ``HELD`` or ``LOOPED`` has counted a packet."""
     listing = sink.run_nft("", "list", "chain", IP[family], sink.TABLE_NAME, chain)
     return re.search(r"packets [1-9]", listing) is not None

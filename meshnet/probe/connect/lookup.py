@@ -15,11 +15,11 @@ from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.packet_headers import UDP_HEADER_BYTES, Segment
 from meshnet.core.model.cidr import LOOPBACK, Family, format_address
 from meshnet.core.model.flow import Flow
-from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_dropped
+from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_counted
 from meshnet.probe.connect.outbound import outbound_result
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import ConnectionResult, Path, Status
-from meshnet.probe.traffic import craft
+from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.client import open_as_sender
 from meshnet.probe.traffic.connections import readable
 from meshnet.probe.traffic.frames import parse_frame
@@ -37,7 +37,11 @@ ANSWERED_ADDRESS = "192.0.2.1"
 DOCKER_RESOLVER = "127.0.0.11"
 """It may pass queries on from outside the pod, where no rule of ours can hold them."""
 
-RCODES = {0: "an address", 2: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
+ONWARD = "onward"
+"""The chain that counts the queries which the DNS proxy sends, wherever they go."""
+
+SERVFAIL = 2
+RCODES = {0: "an answer", SERVFAIL: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
 RESOLVED = (0, 3)
 
 
@@ -50,6 +54,7 @@ class _Evidence:
     is_refused: bool = False
     has_looped: bool = False
     is_held: bool = False
+    is_sent_on: bool = False
 
 
 def look_up(testbed: ProbeTestbed, flow: Flow, uplink: str) -> ConnectionResult:
@@ -63,8 +68,9 @@ def look_up(testbed: ProbeTestbed, flow: Flow, uplink: str) -> ConnectionResult:
             _divert(testbed, family, label, source_port, stack)
         _converse(testbed, flow, label, source_port, evidence)
         if evidence.rcode not in RESOLVED:
-            evidence.has_looped = any(has_dropped(family, LOOPED) for family in testbed.families)
-            evidence.is_held = any(has_dropped(family, HELD) for family in testbed.families)
+            evidence.has_looped = any(has_counted(family, LOOPED) for family in testbed.families)
+            evidence.is_held = any(has_counted(family, HELD) for family in testbed.families)
+            evidence.is_sent_on = any(has_counted(family, ONWARD) for family in testbed.families)
     _forget(evidence.forwarded)
     return _judge(flow, evidence, source_port, testbed.spec.dns.port)
 
@@ -80,8 +86,10 @@ def _divert(testbed: ProbeTestbed, family: Family, label: str, source_port: int,
     pod = ", ".join([str(loopback), *(format_address(*address) for address in own)])
     leaving = f"{IP[family]} daddr != {{ {pod} }}"
     looping = f"udp dport {testbed.spec.dns.port} udp sport != {source_port} {IP[family]} daddr {{ {pod} }}"
+    onward = f"{ours} udp sport != {{ {source_port}, {testbed.spec.dns.port} }}"
+    counting = f"chain {ONWARD} {{ type filter hook output priority {sink.AFTER_CONNTRACK}; {onward} counter; }}"
     held = f"ip daddr {DOCKER_RESOLVER}" if family == 4 else ""
-    stack.enter_context(diverting(testbed, family, ours, leaving=leaving, looping=looping, held=held))
+    stack.enter_context(diverting(testbed, family, ours, leaving=leaving, looping=looping, held=held, extra=counting))
 
 
 def _converse(testbed: ProbeTestbed, flow: Flow, label: str, source_port: int, evidence: _Evidence) -> None:
@@ -144,6 +152,8 @@ def _judge(flow: Flow, evidence: _Evidence, source_port: int, proxy_port: int) -
         return result(Status.FAILED, OutcomeKind.REJECTED, f"the query to the DNS proxy's port {proxy_port} is refused")
     if evidence.is_held:
         return result(Status.SKIPPED, OutcomeKind.OTHER, "the DNS proxy's query cannot be led to a made-up resolver")
+    if evidence.is_sent_on and not evidence.forwarded and evidence.rcode in (None, SERVFAIL):
+        return result(Status.FAILED, OutcomeKind.DROPPED, "the DNS proxy passes the query on, but no resolver gets it")
     if evidence.rcode is not None:
         error = RCODES.get(evidence.rcode, f"error {evidence.rcode}")
         reason = f"the DNS proxy answers {error}, which may be its policy for an unknown name"

@@ -17,7 +17,7 @@ from meshnet.core.model.flow import Flow
 from meshnet.core.model.hostname import join_host_port
 from meshnet.probe.connect.answers import Answer, http_request
 from meshnet.probe.connect.control import connect, receive, send
-from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_dropped
+from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_counted
 from meshnet.probe.legs.scene import Scene
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import Cause, ConnectionResult, Path, Status
@@ -86,8 +86,8 @@ def call_server(testbed: ProbeTestbed, scene: Scene, flow: Flow, facts: Outbound
         _converse(testbed, flow, source_port, evidence)
         if not evidence.is_answered:
             evidence.onward = tuple(entry for entry in _entries(flow) if entry.original[0][1] != source_port)
-            evidence.has_looped = has_dropped(flow.family, LOOPED)
-            evidence.is_held = has_dropped(flow.family, HELD)
+            evidence.has_looped = has_counted(flow.family, LOOPED)
+            evidence.is_held = has_counted(flow.family, HELD)
     if not (evidence.is_answered or facts.relays_anything):
         evidence.has_other_servers = _calls_other_hosts(testbed, scene)
     status, kind, problem, fix = _judge(flow.family, evidence, facts, testbed.spec.outbound.port)
@@ -108,7 +108,7 @@ def _diverting(testbed: ProbeTestbed, flow: Flow) -> AbstractContextManager[None
         leaving=unmarked,
         looping=f"tcp flags syn limit rate over 1/hour burst {MAX_SYNS} packets",
         loop_priority=sink.AFTER_CONNTRACK,  # before NAT, each round of a loop still has the server's address
-        sets=f"set server {{ type ipv{flow.family}_addr . inet_service; {timeout}; elements = {{ {server} }}; }}",
+        extra=f"set server {{ type ipv{flow.family}_addr . inet_service; {timeout}; elements = {{ {server} }}; }}",
     )
 
 

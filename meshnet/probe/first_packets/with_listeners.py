@@ -1,6 +1,7 @@
 """Send probes (test packets) through a pod, and compare where each one arrives with the spec's prediction.
 
-Test listeners take the place of the proxy and the application. A peer namespace plays the outside world.
+Test listeners take the place of the proxy and the application. A peer namespace plays the outside world. Each listener
+announces a different maximum segment size, so a SYN-ACK identifies it, and a probe can have any source address.
 """
 
 from __future__ import annotations

@@ -40,13 +40,13 @@ def ask(protocol, sock):
         return (greeting + sock.recv(100)).decode().strip()
     if protocol == "tls":
         with client_context(with_certificate=False).wrap_socket(sock) as session:
-            session.sendall(b"who")
+            session.sendall(b"who am I")
             return session.recv(100).decode()
     if protocol == "http":
         sock.sendall(b"GET / HTTP/1.1\r\nHost: pod\r\n\r\n")
         head, _, body = sock.recv(4096).partition(b"\r\n\r\n")
         return (body if head.startswith(b"HTTP/1.1 200") else head).decode()
-    sock.sendall(b"who")
+    sock.sendall(b"who am I")
     return sock.recv(100).decode()
 
 

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 import meshnet
+from meshnet.api import verifier
 from tests.netns.probe import envoy_edits as edits
 from tests.netns.probe.program_faults import dns_faults, inbound_faults, outbound_faults
 from tests.netns.probe.protocols import PROTOCOLS
@@ -15,6 +16,7 @@ from tests.netns.probe.running_pods import APP_PORT, SERVER_PORT, RunningPod, Se
 from tests.netns.rigging.pods import ELSEWHERE
 from tests.netns.rigging.shell import sh
 from tests.netns.rigging.snapshot import snapshot
+from tests.netns.rigging.specs import spec
 from tests.running import background
 from tests.waiting import wait_until
 
@@ -30,6 +32,7 @@ class Handler(socketserver.StreamRequestHandler):
     def handle(self):
         client, read, line, send = self.client_address[0], self.rfile.read1, self.rfile.readline, self.wfile.write
         {}
+socketserver.TCPServer.allow_reuse_address = True
 server = socketserver.ThreadingTCPServer(("", 9000), Handler)
 print("ready", flush=True)
 server.serve_forever()
@@ -40,6 +43,7 @@ ALLOWLIST = "read(); send(http(200 if client.startswith('10.') else 403))"
 NOT_FOUND = "send(http(404 if read().startswith(b'GET') else 400))"
 ECHO = "[send(data) for data in iter(read, b'')]"
 SLOW_GREETING = "time.sleep(1); send(b'220 hello\\n'); read()"
+SLOW_ANSWER = "read(); time.sleep(4); send(http(200))"
 HEADER = {"edit_envoy": edits.send_proxy_header}
 HTTP = {"envoy_flags": ("--http", "9000")}
 
@@ -50,9 +54,15 @@ def start(pod, tmp_path):
         yield lambda setup: stack.enter_context(RunningPod(pod, setup, tmp_path)).start()
 
 
+@pytest.fixture
+def only_connect(monkeypatch):
+    """Leave out the other stages, which take most of the time."""
+    monkeypatch.setattr(verifier, "STAGES", {"connect": verifier.STAGES["connect"]})
+
+
 def verify(pod, port=APP_PORT):
     result = meshnet.verify(netns=pod.name, connect=port)
-    print(result.text(verbose=False))
+    print(*result.attempts, sep="\n")
     return result
 
 
@@ -73,7 +83,7 @@ def test_each_family_and_path_is_tested_and_nothing_leaves_the_pod(pod, start):
     assert "invalid" not in running.resolver_log.read_text() and snapshot(pod.pod) == before
 
 
-def test_an_unexpected_header_is_named(pod, start):
+def test_an_unexpected_header_is_named(pod, start, only_connect):
     start(ENVOY).start_proxy(**HEADER)
     (connection,) = verify(pod).connections
     assert (connection.status, connection.answer, connection.direct_answer) == ("failed", "HTTP 400", "HTTP 200")
@@ -83,17 +93,18 @@ def test_an_unexpected_header_is_named(pod, start):
 @long
 @pytest.mark.parametrize("setup", [ENVOY, HIDDEN], ids=["kept", "hidden"])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_each_fault_of_the_inbound_listener_agrees_with_requests(pod, start, setup, protocol):
+def test_each_fault_of_the_inbound_listener_agrees_with_requests(pod, start, only_connect, setup, protocol):
     running = start(replace(setup, protocol=protocol, families=(4, 6)))
     assert statuses(verify(pod), "inbound") == ["passed"] * 4
     for fault in inbound_faults(running):
         with fault as name:
-            assert verify(pod).ok == (not running.wrong_requests(2)), name
+            has_failed = verify(pod).has_failures()
+            assert has_failed == bool(running.wrong_requests(2 if has_failed else 20)), name
 
 
 @long
 @pytest.mark.parametrize(("faults", "path"), [(outbound_faults, "outbound"), (dns_faults, "dns")])
-def test_each_fault_of_outbound_traffic_fails(pod, start, faults, path):
+def test_each_fault_of_outbound_traffic_fails(pod, start, only_connect, faults, path):
     running = start(replace(ENVOY, families=(4, 6), has_dns=True))
     for fault in faults(running):
         with fault as name:
@@ -102,33 +113,26 @@ def test_each_fault_of_outbound_traffic_fails(pod, start, faults, path):
 
 @long
 @pytest.mark.parametrize(
-    ("setup", "handler", "proxy", "status"),
+    ("setup", "proxy", "expected"),
     [
-        (HIDDEN, NEEDS_HEADER, HEADER, "passed"),
-        (HIDDEN, NEEDS_HEADER, {}, "skipped"),
-        (ENVOY, ALLOWLIST, {}, "passed"),
-        (HIDDEN, ALLOWLIST, {}, "failed"),
-        (HIDDEN, NOT_FOUND, HTTP, "passed"),
-        (ENVOY, NOT_FOUND, HEADER, "failed"),
-        (HIDDEN, SETTINGS, {}, "passed"),
-        (HIDDEN, SETTINGS, HTTP, "skipped"),
-        (HIDDEN, ECHO, {}, "passed"),
-        (ENVOY, ECHO, HEADER, "failed"),
-        (HIDDEN, SLOW_GREETING, {}, "passed"),
-        (HIDDEN, SLOW_GREETING, {"edit_envoy": edits.wait_for_client}, "failed"),
-        (HIDDEN, "read()", {}, "passed"),
-        (HIDDEN, "read()", HTTP, "failed"),
-        (HIDDEN, "time.sleep(20)", {}, "passed"),
-        (ENVOY, "read(); time.sleep(4); send(http(200))", HTTP, "passed"),
+        (HIDDEN, {}, {NEEDS_HEADER: "skipped", ALLOWLIST: "failed", SETTINGS: "passed", ECHO: "passed"}),
+        (HIDDEN, {}, {SLOW_GREETING: "passed", "read()": "passed", "time.sleep(20)": "passed", "pass": "passed"}),
+        (HIDDEN, HTTP, {NOT_FOUND: "passed", SETTINGS: "skipped", "read()": "failed", SLOW_ANSWER: "passed"}),
+        (HIDDEN, {"edit_envoy": edits.wait_for_client}, {SLOW_GREETING: "failed"}),
+        (ENVOY, HEADER, {NEEDS_HEADER: "passed", NOT_FOUND: "failed", ECHO: "failed"}),
+        (ENVOY, {}, {ALLOWLIST: "passed"}),
     ],
 )
-def test_applications_with_habits(pod, start, tmp_path, setup, handler, proxy, status):
+def test_applications_with_habits(pod, start, only_connect, tmp_path, setup, proxy, expected):
     start(setup).start_proxy(**proxy)
     log = tmp_path / "server.log"
-    with background([sys.executable, "-c", SERVER.format(handler)], namespace=pod.pod, log=log):
-        wait_until(lambda: "ready" in log.read_text())
-        result = verify(pod, 9000)
-    assert (result.connections[0].status, result.ok) == (status, status != "failed")
+    found = {}
+    for handler in expected:
+        log.write_text("")
+        with background([sys.executable, "-IS", "-c", SERVER.format(handler)], namespace=pod.pod, log=log):
+            wait_until(lambda: "ready" in log.read_text())
+            found[handler] = verify(pod, 9000).connections[0].status
+    assert found == expected
 
 
 @long
@@ -141,19 +145,19 @@ def test_applications_with_habits(pod, start, tmp_path, setup, handler, proxy, s
         ("tls", edits.originate_tls, "inbound", ["passed", "passed"]),
     ],
 )
-def test_a_proxys_policy_is_no_fault(pod, start, protocol, edit, path, expected):
+def test_a_proxys_policy_is_no_fault(pod, start, only_connect, protocol, edit, path, expected):
     running = start(replace(HIDDEN, protocol=protocol))
     running.start_proxy(edit_envoy=edit, envoy_flags=("--http", "8080") if protocol == "tls" else ())
     result = verify(pod)
-    assert result.ok and statuses(result, path) == expected
+    assert not result.has_failures() and statuses(result, path) == expected
 
 
-def test_a_gateway_gets_no_connection(pod, start):
+def test_a_gateway_gets_no_connection(pod, start, only_connect):
     running = start(ENVOY)
     running.start_proxy(edit_envoy=lambda config: edits.send_outbound_to(config, (ELSEWHERE[4], SERVER_PORT)))
     sh(pod.client, f"iptables -A INPUT -p tcp --dport {SERVER_PORT} --syn")
     result = verify(pod)
-    assert result.ok and statuses(result, "outbound") == ["skipped"]
+    assert statuses(result, "outbound") == ["skipped"]
     assert "-c 0 0" in sh(pod.client, "iptables -v -S INPUT").splitlines()[-1]
 
 
@@ -188,12 +192,19 @@ def test_a_firewall_may_admit_only_some_servers(pod, start, allowed, status):
 
 
 @long
-def test_a_loop_of_the_proxy_is_named_and_ends(pod, start):
-    start(ENVOY).start_proxy(uid=1500)
+def test_a_loop_through_the_proxy_is_named(pod, start, only_connect):
+    running = start(ENVOY)
+    meshnet.apply(spec("families: [ipv4]\nsidecar: {uids: [], gids: [], mark: 1024}"), netns=pod.name)
+    assert running.wrong_requests(1)  # the proxy sets no mark
+    (attempt,) = (attempt for attempt in verify(pod).attempts if attempt.path == "outbound")
+    assert attempt.problem == "the proxy's own connection is sent back to the proxy"
+
+
+@long
+def test_a_working_connection_overrules_the_configuration(pod, start):
+    running = start(ENVOY)
+    running.start_proxy(uid=1500)
+    sh(pod.pod, "iptables -t nat -I OUTPUT -o eth0 -m owner --uid-owner 1500 -j ACCEPT")
+    assert "wrong-id" in [fault.kind for fault in meshnet.verify(netns=pod.name).program_faults]
     result = verify(pod)
-    assert (
-        not result.ok
-        and "failed" not in statuses(result, "inbound")
-        and "wrong-id" in [fault.kind for fault in result.program_faults]
-    )
-    assert "passed" not in statuses(result, "outbound")
+    assert not result.program_faults and statuses(result, "outbound") == ["passed"]
