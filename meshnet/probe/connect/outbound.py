@@ -98,9 +98,9 @@ def _diverting(testbed: ProbeTestbed, flow: Flow) -> AbstractContextManager[None
     ip = IP[flow.family]
     server = f"{format_address(flow.family, flow.destination)} . {flow.port}"
     timeout = f"flags timeout; timeout {sink.LIFETIME_SECONDS}s"
-    to_proxy = testbed.spec.marks.outbound_mark
+    marks = testbed.spec.marks
     is_tproxy = testbed.spec.outbound.mode == "tproxy"
-    unmarked = f"meta mark & {to_proxy.mask} != {to_proxy.value}" if is_tproxy else ""
+    unmarked = f"meta mark & {marks.mask} != {marks.outbound & marks.mask}" if is_tproxy else ""
     return diverting(
         testbed,
         flow.family,

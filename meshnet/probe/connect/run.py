@@ -133,7 +133,8 @@ class Connector:
         """Yield the flows whose onward connection the firewall admits, if need be with another server."""
         for flow in flows:
             onward = self.scene.proxy.sending(value.replace(flow, cgroup=None))
-            (played,) = self.rehearse([Leg(LegKind.PROXY_TO_SERVER, onward, Prediction("direct", "sidecar"))])
+            leg = Leg(LegKind.PROXY_TO_SERVER, onward, Prediction("direct", "sidecar"), tests_only_source=True)
+            (played,) = self.rehearse([leg])
             if played is None:
                 continue
             admitted = value.replace(flow, destination=played.destination)

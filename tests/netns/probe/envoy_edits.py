@@ -15,7 +15,11 @@ def listener(config, name):
 
 
 def clusters(config, prefix):
-    return [cluster for cluster in config["static_resources"]["clusters"] if cluster["name"].startswith(prefix)]
+    return [
+        cluster
+        for cluster in config["static_resources"]["clusters"]
+        if cluster["name"].lower().startswith(prefix.lower())
+    ]
 
 
 def drop_last_family(config):
@@ -50,7 +54,8 @@ def admit_only(config, network, length):
     principal = {"direct_remote_ip": {"address_prefix": network, "prefix_len": length}}
     rules = {"policies": {"cluster": {"permissions": [{"any": True}], "principals": [principal]}}}
     for chain in listener(config, "Inbound")["filter_chains"]:
-        chain["filters"].insert(0, typed("rbac", "filters.network.rbac.v3.RBAC", stat_prefix="rbac", rules=rules))
+        if chain["filters"]:
+            chain["filters"].insert(0, typed("rbac", "filters.network.rbac.v3.RBAC", stat_prefix="rbac", rules=rules))
 
 
 def forget_outbound_destination(config):

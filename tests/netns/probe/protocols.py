@@ -23,8 +23,7 @@ def serve(protocol, connection):
             connection.sendall(b"unknown command\n")
     elif protocol == "tls":
         with _server_context().wrap_socket(connection, server_side=True) as session:
-            session.recv(4096)
-            session.sendall(answer)
+            serve("http", session)
     elif protocol == "http":
         status = b"200 OK" if connection.recv(4096).startswith(b"GET ") else b"400 Bad Request"
         connection.sendall(b"HTTP/1.1 %b\r\nContent-Length: %d\r\n\r\n%b" % (status, len(answer), answer))
@@ -40,8 +39,7 @@ def ask(protocol, sock):
         return (greeting + sock.recv(100)).decode().strip()
     if protocol == "tls":
         with client_context(with_certificate=False).wrap_socket(sock) as session:
-            session.sendall(b"who am I")
-            return session.recv(100).decode()
+            return ask("http", session)
     if protocol == "http":
         sock.sendall(b"GET / HTTP/1.1\r\nHost: pod\r\n\r\n")
         head, _, body = sock.recv(4096).partition(b"\r\n\r\n")

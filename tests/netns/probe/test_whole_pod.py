@@ -192,6 +192,26 @@ def test_a_firewall_may_admit_only_some_servers(pod, start, allowed, status):
 
 
 @long
+@pytest.mark.parametrize(
+    "outbound",
+    [
+        {"mode": "tproxy"},
+        {"cidrs": ["198.51.100.0/24"]},
+        {"cidrs": [], "ports": [SERVER_PORT]},
+        {"otherwise": "reject"},
+    ],
+    ids=str,
+)
+def test_other_ways_to_intercept_outbound_traffic(pod, tmp_path, only_connect, monkeypatch, outbound):
+    fields = Setup.fields
+    monkeypatch.setattr(Setup, "fields", lambda setup: fields(setup) | {"outbound": outbound})
+    monkeypatch.setattr(RunningPod, "wrong_requests", lambda *_: {})  # some of them aren't meant to work here
+    with RunningPod(pod, Setup(families=(4,)), tmp_path) as running:
+        running.start()
+        assert statuses(verify(pod), "outbound") == ["passed"]
+
+
+@long
 def test_a_loop_through_the_proxy_is_named(pod, start, only_connect):
     running = start(ENVOY)
     meshnet.apply(spec("families: [ipv4]\nsidecar: {uids: [], gids: [], mark: 1024}"), netns=pod.name)
