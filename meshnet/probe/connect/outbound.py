@@ -80,13 +80,15 @@ def call_server(testbed: ProbeTestbed, scene: Scene, flow: Flow, facts: Outbound
     links.add_local_route(testbed.peer, format_address(flow.family, flow.destination))
     source_port = testbed.reserve(flow, testbed.client_ports())
     evidence = _Evidence()
+    earlier_calls = _calls_to_proxy(testbed, flow)
     with ExitStack() as stack:
         stack.callback(lambda: conntrack.delete_entries(_entries(flow)))
         stack.enter_context(_diverting(testbed, flow))
         _converse(testbed, flow, source_port, evidence)
         if not evidence.is_answered:
             evidence.onward = tuple(entry for entry in _entries(flow) if entry.original[0][1] != source_port)
-            evidence.has_looped = has_counted(flow.family, LOOPED)
+            calls_itself = len(_calls_to_proxy(testbed, flow) - earlier_calls) > 1
+            evidence.has_looped = calls_itself or has_counted(flow.family, LOOPED)
             evidence.is_held = has_counted(flow.family, HELD)
     if not (evidence.is_answered or facts.relays_anything):
         evidence.has_other_servers = _calls_other_hosts(testbed, scene)
@@ -98,9 +100,9 @@ def _diverting(testbed: ProbeTestbed, flow: Flow) -> AbstractContextManager[None
     ip = IP[flow.family]
     server = f"{format_address(flow.family, flow.destination)} . {flow.port}"
     timeout = f"flags timeout; timeout {sink.LIFETIME_SECONDS}s"
-    marks = testbed.spec.marks
+    marks = testbed.spec.marks  # with TPROXY, the inbound mark routes the application's packets to the proxy
     is_tproxy = testbed.spec.outbound.mode == "tproxy"
-    unmarked = f"meta mark & {marks.mask} != {marks.outbound & marks.mask}" if is_tproxy else ""
+    unmarked = f"meta mark & {marks.mask} != {marks.inbound & marks.mask}" if is_tproxy else ""
     return diverting(
         testbed,
         flow.family,
@@ -153,6 +155,13 @@ def _entries(flow: Flow) -> list[conntrack.Entry]:
     return [entry for entry in entries if entry.port == flow.port and entry.original[1][0] == flow.destination]
 
 
+def _calls_to_proxy(testbed: ProbeTestbed, flow: Flow) -> set[conntrack.Ends]:
+    """Return the connections to the proxy's own port. A proxy makes one if it takes that for the destination."""
+    port = testbed.spec.outbound.port
+    entries = conntrack.iter_entries(flow.family, (conntrack.TCP,), conntrack.mentioning(flow.family, (), [port]))
+    return {entry.original for entry in entries if entry.port == port}
+
+
 def _calls_other_hosts(testbed: ProbeTestbed, scene: Scene) -> bool:
     """Return whether the proxy has a connection to another host, which may be a gateway that has our request."""
     users = {sock.uid for sock in scene.proxy_sockets} | {scene.proxy.uid}
@@ -186,7 +195,8 @@ def _judge(family: Family, evidence: _Evidence, facts: OutboundFacts, proxy_port
         return _judge_relayed(evidence, facts)
     if evidence.has_looped or any(entry.reply_port == proxy_port for entry in evidence.onward):
         problem = "the proxy's own connection is sent back to the proxy"
-        return _failed(OutcomeKind.MISROUTED, problem, "give the proxy a user, group or mark that `sidecar` names")
+        fix = "give the proxy a user, group or mark that `sidecar` names" if evidence.onward else ""
+        return _failed(OutcomeKind.MISROUTED, problem, fix)
     if evidence.is_held:
         return _untested("the proxy's connection cannot be led to a made-up server")
     if evidence.onward:

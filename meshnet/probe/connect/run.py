@@ -183,8 +183,7 @@ class _PortTest:
         for request in requests:
             result, evidence = self._try(request, control)
             if result.status is Status.PASSED and direct and self._lacks_header(direct, request, control, evidence):
-                reason = "the application answers only after a PROXY header, and the proxy sends none"
-                return [self._verdicts(request, control).untested(reason)]
+                return [self._verdicts(request, control).without_its_header(evidence)]
             results.append(result)
             if result.status is Status.FAILED and evidence.is_refusal and not self._proxy.is_known:
                 refusals.append(result)
@@ -212,7 +211,7 @@ class _PortTest:
         return result, evidence
 
     def _lacks_header(self, direct: Flow, request: Request, control: Control, evidence: Evidence) -> bool:
-        """Return whether both answers are bad for want of a header, which a load balancer may send."""
+        """Return whether both answers are bad, although one after a PROXY header is good."""
         if control.answer is None or control.opening is not Opening.HTTP:
             return False
         return not (control.answer.is_useful or evidence.answer.is_useful) and needs_proxy_header(direct, request)

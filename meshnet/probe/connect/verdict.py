@@ -16,7 +16,6 @@ from meshnet.probe.connect.visit import Evidence
 from meshnet.probe.legs.scene import Scene
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import ConnectionResult, Status
-from meshnet.proxy.wire.proxy_header import V1_SIGNATURE, V2_SIGNATURE
 
 REDIRECTS = range(300, 400)
 
@@ -56,13 +55,22 @@ class Verdicts:
             return self._failed(OutcomeKind.NO_LISTENER, self._describe_listeners())
         return self._skipped(reason)
 
+    def without_its_header(self, evidence: Evidence) -> ConnectionResult:
+        """Return that the application understands a request only after a PROXY header, which it didn't get."""
+        if evidence.has_proxy_header:
+            problem = "the application understands a PROXY header of version 1, but not the one that the proxy sends"
+            return self._failed(OutcomeKind.REJECTED, problem, "make the proxy send version 1")
+        # A load balancer may send it through the proxy.
+        return self._skipped("the application answers only after a PROXY header, and the proxy sends none")
+
     def _compare(self, evidence: Evidence, passed: ConnectionResult) -> ConnectionResult:
         """Judge the answer to a connection that the application got."""
-        answer = evidence.answer
         onward = evidence.onward
+        if onward and onward.response and onward.is_reset_by_server and not evidence.answer.data:
+            first_line = onward.response.partition(b"\r\n")[0]  # the reset has overtaken the application's answer
+            evidence = replace(evidence, answer=Answer(first_line, is_closed=True))
+        answer = evidence.answer
         direct = self.control.answer or Answer()
-        if onward and onward.response and onward.is_reset_by_server and not answer.data:
-            return passed
         if onward and (other := self._other_program(onward)):
             problem = f"the proxy passes the connection to {other} on port {onward.first.port}"
             if self._may_be_policy(answer):
@@ -79,7 +87,7 @@ class Verdicts:
             return self._skipped(f"the application itself gives the made-up client {answer}")
         problem = self._contrast(answer)
         fix = ""
-        if onward and onward.request.startswith((V1_SIGNATURE, V2_SIGNATURE)):
+        if evidence.has_proxy_header:
             problem += ", because the proxy sends a PROXY header that the application doesn't expect"
             fix = f"make the proxy send no PROXY header to port {passed.port}, or make the application read it"
         return replace(self._failed(OutcomeKind.REJECTED, problem, fix), application_saw=passed.application_saw)

@@ -24,6 +24,7 @@ from meshnet.probe.connect.answers import MAX_RECEIVED_BYTES, Answer, Kind, Open
 from meshnet.probe.connect.control import HANDSHAKE_SECONDS, Control, connect, read_answer, receive, send
 from meshnet.probe.connect.onward import Onward, OnwardWatch
 from meshnet.probe.connect.request import ProxyFacts, Request
+from meshnet.proxy.wire.proxy_header import V1_SIGNATURE, V2_SIGNATURE
 
 QUIET_SECONDS = 0.4
 """How long the proxy gets to connect by itself. An HTTP listener waits for a request."""
@@ -72,6 +73,11 @@ class Evidence:
     def may_be_wrong_protocol(self) -> bool:
         """Whether the client got to the proxy, and nothing kept the proxy from the application."""
         return self.error is None and (self.onward is None or self.onward.is_established)
+
+    @property
+    def has_proxy_header(self) -> bool:
+        """Whether the proxy has sent the application a PROXY header."""
+        return self.onward is not None and self.onward.request.startswith((V1_SIGNATURE, V2_SIGNATURE))
 
     @property
     def is_unchanged(self) -> bool:

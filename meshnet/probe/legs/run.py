@@ -181,7 +181,9 @@ class LegRun:
     def _passes(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> bool:
         try:
             self._pass(leg, server_sees=self._play_or_repeat(stage, leg, ports))
-        except (Untestable, Loss):
+        except Untestable as error:  # that is found only after the first packet has passed
+            self._skip(leg, str(error))
+        except Loss:
             return False
         return True
 
