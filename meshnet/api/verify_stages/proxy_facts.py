@@ -94,6 +94,6 @@ def _dead_relay(target: Target, listener: EnvoyListener, servers: list[tuple[str
     return dict.fromkeys(FAMILIES, Cause(summary, "start that server, or correct its address"))
 
 
-def _is_local(text: str, own: set[tuple[int, int]]) -> bool:
+def _is_local(text: str, own: set[tuple[Family, int]]) -> bool:
     family, address = parse_address(text)
     return (family, address) in own or LOOPBACK[family].contains(family, address)

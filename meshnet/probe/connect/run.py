@@ -97,7 +97,10 @@ class Connector:
         """Replace each client that the firewall keeps out with one that it admits."""
         if not self.has_address_rules:
             return requests
-        flows = self.rehearse([self._inbound_leg(request) for request in requests])
+        try:
+            flows = self.rehearse([self._inbound_leg(request) for request in requests])
+        except MeshnetError:  # a real connection needs no tracing
+            return requests
         pairs = zip(requests, flows, strict=True)
         admitted = {flow.source: request.sent_by(flow.source) for request, flow in pairs if flow}
         return list(admitted.values()) or requests
