@@ -22,6 +22,10 @@ from meshnet.probe.traffic.connections import open_socket
 from meshnet.probe.traffic.network import ProbeTestbed
 
 REPLY_MARK = 0x6D000000
+UNMARK = f"""chain unmark {{
+    type filter hook postrouting priority {-LAST_PRIORITY}; meta mark {REPLY_MARK} meta mark set 0;
+}}"""
+"""Once the mark has chosen the route, it is removed, so that other programs' POSTROUTING rules don't see it."""
 
 
 def attach_client(testbed: ProbeTestbed, flows: Sequence[Flow]) -> None:
@@ -60,4 +64,5 @@ def _reply_rules(flow: Flow, port: int) -> str:
     return f"""
         set client {{ type ipv{flow.family}_addr . inet_service; {timeout}; elements = {{ {client} }}; }}
         chain output {{ type route hook output priority {LAST_PRIORITY}; {replies} meta mark set {REPLY_MARK}; }}
+        {UNMARK}
     """

@@ -14,7 +14,7 @@ from meshnet.core.kernel import links
 from meshnet.core.kernel.netlink import flow_routes
 from meshnet.core.model.cidr import Family
 from meshnet.probe.cases.flows import MAIN_LINK
-from meshnet.probe.connect.client import REPLY_MARK
+from meshnet.probe.connect.client import REPLY_MARK, UNMARK
 from meshnet.probe.legs.checkpoints import LAST_PRIORITY
 from meshnet.probe.traffic import sink
 from meshnet.probe.traffic.network import ProbeTestbed
@@ -58,6 +58,7 @@ def diverting(
     hold = f"{ours} {held} goto {HELD}" if held else ""
     rules = f"""
         {extra}
+        {UNMARK}
         chain {HELD} {{ counter drop; }}
         chain {LOOPED} {{ counter drop; }}
         chain loops {{ type filter hook output priority {loop_priority}; {ours} {looping} goto {LOOPED}; }}

@@ -35,6 +35,9 @@ GLANCE_SECONDS = 0.1
 ANSWER_SECONDS = 5.0
 """How much longer than the control a client waits. A proxy may look for the protocol for a few seconds."""
 
+REACTION_SECONDS = 1.0
+"""For an application that has greeted to object to bytes that the proxy has added."""
+
 SETTLE_SECONDS = 0.1
 """For the capture to deliver its last packets, and for both programs to close."""
 
@@ -133,6 +136,8 @@ class Visit:
         self._wait(capture, SETTLE_SECONDS)
         if evidence.onward is None and not evidence.is_direct:
             self._infer_onward()
+        if opening is Opening.WAIT and not evidence.is_unchanged and evidence.onward:
+            self._wait(capture, REACTION_SECONDS, until=lambda: evidence.answer.is_closed)
 
     def _say_little(self, capture: HeaderCapture) -> None:
         """Wait until the application has the connection. No request is known to get an answer from it."""

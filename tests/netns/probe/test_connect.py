@@ -78,7 +78,8 @@ def test_the_application_sees_the_control_and_two_clients(pod, start, tmp_path, 
         connection = connect(pod, 9000)
         assert connection.application_saw == (connection.client if setup.keeps_source else "127.0.0.6")
         clients = [line.split()[1] for line in log() if line.startswith("client")]
-        assert clients[:2] == [POD[4], connection.application_saw] and len(clients) == 3
+        assert clients[0] == POD[4] and connection.application_saw in clients
+        assert len(clients) == 3 or habit != "answers"  # a late greeting costs another control
         assert log().count("request GET") == (3 if habit == "answers" else 0)
     assert snapshot(pod.pod) == before
 
