@@ -137,4 +137,5 @@ class Findings:
 
     def passes(self) -> bool:
         """Return whether something was tested, and nothing failed."""
-        return bool(self.probes) and not self.has_failures()
+        has_connected = any(connection.status is Status.PASSED for connection in self.connections)
+        return (bool(self.probes) or has_connected) and not self.has_failures()

@@ -84,8 +84,10 @@ def _describe_failure(result: Findings) -> str:
         return "some traffic does not go where the spec says"
     if result.mismatch and not (result.rules_missing or result.routes_missing):
         return result.mismatch
-    if not result.probes:
+    if not (result.probes or result.has_failures()):
         return "nothing was tested, because no rule of the spec can be probed here"
+    if not result.probes:
+        return "a rule or route is missing"
     return "the probes get through, but a rule or route is missing, so other traffic may not"
 
 

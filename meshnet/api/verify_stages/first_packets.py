@@ -7,8 +7,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from meshnet.api.verify_stages.target import Target
+from meshnet.api.verify_stages.target import CannotRun, Target
 from meshnet.core.compiler.earlier import LOCALHOST_GUARDS
+from meshnet.core.kernel.netfilter import nft_table
 from meshnet.core.kernel.process.run import find_program
 from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import HostSpec
@@ -20,6 +21,8 @@ from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.results import ProbeResult, SkippedCheck, Verification, merge, noting
 from meshnet.proxy.wire.dry_run import DRY_RUN_VERSION
+
+NO_NFTABLES = "the kernel has no nftables, which probes need beside a running proxy"
 
 
 class FirstPackets(NamedTuple):
@@ -44,12 +47,18 @@ def send_first_packets(target: Target) -> FirstPackets:
 
 def _probe_pod(target: Target, spec: Spec) -> FirstPackets:
     # The DNS rules of other meshes need replies from the proxy's user, which only the legs send.
-    prefers_tracing = (spec.profile == "istio" or target.has_foreign_rules) and find_program("nft") is not None
+    prefers_tracing = (spec.profile == "istio" or target.has_foreign_rules) and _can_trace()
     if not (target.scene.proxy_sockets or prefers_tracing):
         with suppress(BusyError):  # the application has a port that the test listeners need
             return _probe_idle_pod(target, spec)
+    if nft_table.is_missing():
+        raise CannotRun(NO_NFTABLES, noting(f"no probe was sent, because {NO_NFTABLES}. --connect works without it"))
     traced, _ = _trace(target, target.progress)
     return FirstPackets(traced)
+
+
+def _can_trace() -> bool:
+    return find_program("nft") is not None and not nft_table.is_missing()
 
 
 def _probe_idle_pod(target: Target, spec: Spec) -> FirstPackets:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from meshnet.core.kernel import links
+from meshnet.core.kernel.netfilter import nft_table
 from meshnet.core.kernel.netlink import flow_routes
 from meshnet.core.model.cidr import LOOPBACK, format_address
 from meshnet.core.model.flow import Flow
@@ -21,6 +22,7 @@ from meshnet.probe.traffic import sink
 from meshnet.probe.traffic.connections import open_socket
 from meshnet.probe.traffic.network import ProbeTestbed
 
+EVERY_PORT = (1, 65535)
 REPLY_MARK = 0x6D000000
 UNMARK = f"""chain unmark {{
     type filter hook postrouting priority {-LAST_PRIORITY}; meta mark {REPLY_MARK} meta mark set 0;
@@ -47,12 +49,25 @@ def client_socket(testbed: ProbeTestbed, flow: Flow) -> Iterator[socket.socket]:
     """Yield a bound socket for an attached client, and reset its connection afterwards. Call this in the pod."""
     port = testbed.reserve(flow, testbed.client_ports())
     with ExitStack() as stack:
-        stack.enter_context(flow_routes.first_rule_for_mark(flow.family, flow_routes.TABLES[MAIN_LINK], REPLY_MARK))
-        stack.enter_context(sink.probe_table(flow.family, _reply_rules(flow, port)))
+        stack.enter_context(_turning_replies(flow, port))
         sock = open_socket(testbed.peer, flow.family, stack)
         make_transparent(sock, flow.family)
         sock.bind((format_address(flow.family, flow.source), port))
         yield sock
+
+
+@contextmanager
+def _turning_replies(flow: Flow, port: int) -> Iterator[None]:
+    """Send the pod's replies to a client over the temporary link."""
+    table = flow_routes.TABLES[MAIN_LINK]
+    if nft_table.is_missing():  # a policy rule does it too, but skips the pod's own routes
+        to_client = flow_routes.transport_selector(flow.family, "tcp", EVERY_PORT, port)
+        with flow_routes.first_rule(flow.family, table, flow.destination, flow.source, to_client):
+            yield
+        return
+    route = flow_routes.first_rule_for_mark(flow.family, table, REPLY_MARK)
+    with route, sink.probe_table(flow.family, _reply_rules(flow, port)):
+        yield
 
 
 def _reply_rules(flow: Flow, port: int) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum
 
+from meshnet.core.kernel.netfilter import nft_table
 from meshnet.core.kernel.netfilter.tracing import TRACE_PRIORITY, Event
 from meshnet.core.kernel.process.run import run
 from meshnet.core.model.cidr import Family, format_address
@@ -33,9 +34,10 @@ class Exit(Enum):
 
 def run_nft(script: str, *arguments: str) -> str:
     result = run(["nft", *(arguments or ("-f", "-"))], text=script)
-    if not result.ok:
-        raise ToolError("nft rejected the rules for the probes", detail=result.err)
-    return result.out
+    if result.ok:
+        return result.out
+    problem = "the kernel has no nftables" if nft_table.is_missing() else "nft rejected the rules for the probes"
+    raise ToolError(problem, detail=result.err)
 
 
 @contextmanager
