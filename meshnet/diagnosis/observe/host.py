@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from meshnet.core.kernel import debug, links
+from meshnet.core.kernel.interface_order import oldest_ipv4_interfaces_first
 from meshnet.core.kernel.link_settings import forwards, read_link
 from meshnet.core.kernel.netfilter.ipset_members import read_ipsets
 from meshnet.core.kernel.netlink import rtnetlink
@@ -27,7 +28,9 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
 
 
 def _read_once(namespace: Namespace) -> NetworkConfig:
-    addresses_by_interface: dict[str, list[Address]] = {}
+    with namespace.entered():
+        # The order decides whose address an interface without one borrows.
+        addresses_by_interface: dict[str, list[Address]] = {name: [] for name in oldest_ipv4_interfaces_first()}
     for address in links.addresses(namespace):
         addresses_by_interface.setdefault(address.link, []).append(
             Address(address.family, address.number, address.prefix)

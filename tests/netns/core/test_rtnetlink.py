@@ -300,3 +300,18 @@ def test_simulator_chooses_the_route_that_the_kernel_does(pod, family, rules):
             run(pod, "ip", f"-{family}", "rule", "del", "pref", str(rule.priority))
             run(pod, "ip", f"-{family}", "rule", "add", *str(rule).split())
     assert read_network_config(pod).policy_rules == network.policy_rules
+
+
+def test_an_interface_without_an_address_borrows_that_of_the_oldest_one(namespace):
+    for command in (
+        "link add old index 90 up type veth peer name bare",
+        "link add new index 50 up type veth peer name other",
+        "link set bare up",
+        "addr add 10.2.0.1/24 dev new",
+        "addr add 10.1.0.1/24 dev old label old:1",
+        "route add default dev bare",
+    ):
+        run(namespace, "ip", *command.split())
+    (route,) = json.loads(run_command(("ip", "-j", "route", "get", "203.0.113.9"), namespace=namespace).stdout)
+    source = Routing(read_network_config(namespace), 4).default_source(parse_cidr("203.0.113.9").network, 0, 0)
+    assert str(ipaddress.ip_address(source)) == route["prefsrc"] == "10.1.0.1"
