@@ -51,12 +51,12 @@ WALKS = {
     ),
     "A client's port clashes with an open connection": (
         "The proxy uses its client's address with a port from 1024 to 32767. A client behind a NAT may choose the same "
-        "port, which is [the port clash](port-clash.md). The first of the two DROP rules is here.",
+        "port, which is [the port clash](port-clash.md). One of the two DROP rules is here.",
         "mangle.in.clash.enter mangle.in.clash.forgotten mangle.in.clash.proxy mangle.in.clash.stale "
         "mangle.in.clash.mark mangle.in.clash.accept nat.in.entry nat.in.clash.open",
     ),
     "A client's port clashes with a closed connection": (
-        "Conntrack keeps a closed connection for two minutes, and the kernel keeps its socket in TIME-WAIT. The second "
+        "Conntrack keeps a closed connection for two minutes, and the kernel keeps its socket in TIME-WAIT. The other "
         "DROP rule is here. Neither drops a packet of a connection that works.",
         "nat.in.clash.closed mangle.in.clash.unanswered mangle.out.clash.reset mangle.out.clash.refusal",
     ),

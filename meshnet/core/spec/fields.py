@@ -148,8 +148,8 @@ INBOUND = (
     Field(
         "tunnelPort",
         SingleValue(PORT, optional=True),
-        "The port on which the proxy accepts tunnels from other sidecars, as Istio's does. It is never intercepted. "
-        "Use null for none.",
+        "The port on which the proxy accepts tunnels from other sidecars, as Istio's does. "
+        "The meshnet profile never intercepts it. Use null for none.",
     ),
     Field(
         "originalSource",
