@@ -17,6 +17,7 @@ SYMPTOMS = {
     OutcomeKind.WRONG_SOURCE: "the application sees the wrong address",
 }
 ONWARD_LEGS = (LegKind.PROXY_TO_APPLICATION, LegKind.RETURN_PATH)
+OUTGOING_PATHS = {Path.OUTBOUND: "outbound traffic", Path.DNS: "DNS"}
 CONNECTION_LABELS = {Status.PASSED: "connected", Status.FAILED: "failed", Status.SKIPPED: "not tested"}
 
 
@@ -27,7 +28,7 @@ def first_line(result: Findings) -> str:
     if untested := _connections(result, Status.SKIPPED):
         return f"{_rules_claim(result)}, but port {untested[0].port} could not be tested: {untested[0].problem}"
     if result.connections:
-        return _traffic_claim(result.connections)
+        return _traffic_claim(result.connections) + _untested_paths(result.attempts)
     claim = _rules_claim(result)
     if result.has_untested_legs:
         return f"{claim}, but not all of their replies could be tested"
@@ -109,6 +110,13 @@ def _traffic_claim(connections: Sequence[ConnectionResult]) -> str:
     ports = dict.fromkeys(map(_describe_port, connections))
     substitutes = [entry.application_saw for entry in connections if entry.application_saw != entry.client]
     return f"traffic gets through to {' and '.join(ports)}, and the application saw {_describe_address(substitutes)}"
+
+
+def _untested_paths(attempts: Sequence[ConnectionResult]) -> str:
+    passed = {attempt.path for attempt in attempts if attempt.status is Status.PASSED}
+    untested = {attempt.path for attempt in attempts} - passed
+    names = [name for path, name in OUTGOING_PATHS.items() if path in untested]
+    return f"; {' and '.join(names)} could not be tested" if names else ""
 
 
 def _describe_port(connection: ConnectionResult) -> str:

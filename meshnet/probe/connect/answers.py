@@ -30,6 +30,7 @@ class Opening(Enum):
     HTTP = auto()
     TLS = auto()
     HTTP2 = auto()
+    LINE = auto()  # of text, which no proxy takes for HTTP
     IF_NEEDED = auto()  # nothing is known to get an answer, so it sends a request only if the proxy waits for one
 
 
@@ -146,4 +147,9 @@ def client_hello(server_name: str) -> bytes:
 
 
 def http_request(host: str, token: str) -> bytes:
-    return f"GET / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: meshnet-verify/{token}\r\n\r\n".encode()
+    # The space after "Host:" is optional. With it, Redis would log an attack.
+    return f"GET / HTTP/1.1\r\nHost:{host}\r\nUser-Agent: meshnet-verify/{token}\r\n\r\n".encode()
+
+
+def plain_line(token: str) -> bytes:
+    return f"meshnet-verify/{token}\r\n".encode()

@@ -67,6 +67,13 @@ def needs_proxy_header(flow: Flow, request: Request) -> bool:
     return _ask(flow, header + request.first_bytes(Opening.HTTP), SECOND_TRY_SECONDS).is_useful
 
 
+def run_line_control(flow: Flow, request: Request) -> Control:
+    """Return how the application answers a line that isn't HTTP. Call this in the pod."""
+    line = request.first_bytes(Opening.LINE)
+    answer = _ask(flow, line, SECOND_TRY_SECONDS)
+    return Control(Opening.LINE, answer, is_echo=answer.data == line)
+
+
 def _wait_then_ask(flow: Flow, request: Request) -> Control:
     with _connection(flow) as sock:
         start = time.monotonic()

@@ -18,7 +18,7 @@ from meshnet.core.model.value import replace
 from meshnet.probe.cases.flows import FlowGenerator
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import candidate_addresses
-from meshnet.probe.connect.answers import HTTP2_PREFACE, Opening, client_hello, http_request
+from meshnet.probe.connect.answers import HTTP2_PREFACE, Opening, client_hello, http_request, plain_line
 from meshnet.probe.legs.of_pod import temporary_attachment
 from meshnet.probe.legs.scene import Attachment, Identity, Scene
 from meshnet.probe.stage_results import Cause
@@ -78,6 +78,8 @@ class Request:
             return client_hello(f"{self.token}.invalid")
         if opening is Opening.HTTP2:
             return HTTP2_PREFACE
+        if opening is Opening.LINE:
+            return plain_line(self.token)
         host = join_host_port(format_address(self.flow.family, self.flow.destination), self.flow.port)
         return http_request(host, self.token)
 

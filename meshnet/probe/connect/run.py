@@ -17,10 +17,10 @@ from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.spec import Spec
 from meshnet.probe.cases.layout import NetworkLayout
-from meshnet.probe.connect.answers import Answer, Opening, StatusClass
+from meshnet.probe.connect.answers import Answer, Kind, Opening, StatusClass
 from meshnet.probe.connect.calls import UNUSUAL_PORTS, dns_query, outbound_calls
 from meshnet.probe.connect.client import attach_client, client_socket
-from meshnet.probe.connect.control import Control, needs_proxy_header, run_control
+from meshnet.probe.connect.control import Control, needs_proxy_header, run_control, run_line_control
 from meshnet.probe.connect.lookup import look_up
 from meshnet.probe.connect.outbound import OutboundFacts, call_server, outbound_result
 from meshnet.probe.connect.request import ProxyFacts, Request, choose_requests, control_flow, is_made_up, usable_links
@@ -185,6 +185,8 @@ class _PortTest:
         refusals = []
         for request in requests:
             result, evidence = self._try(request, control)
+            if result.status is Status.FAILED and direct and _is_http_only_for_proxy(control, evidence):
+                result = self._try_line(direct, request, evidence) or result
             if result.status is Status.PASSED and direct and self._lacks_header(direct, request, control, evidence):
                 return [self._verdicts(request, control).without_its_header(evidence)]
             results.append(result)
@@ -213,6 +215,16 @@ class _PortTest:
                     return verdicts.untested("the proxy demands TLS, as with mutual TLS"), evidence
         return result, evidence
 
+    def _try_line(self, direct: Flow, request: Request, failed: Evidence) -> ConnectionResult | None:
+        """Return a better verdict if our request alone was at fault, and not the proxy's taking the port for HTTP."""
+        control = run_line_control(direct, request)
+        verdicts = self._verdicts(request, control)
+        if control.answer and control.answer.kind is Kind.HTTP:
+            reason = "the application speaks HTTP, but gives the made-up request no HTTP answer"
+            return verdicts.untested(reason) if failed.is_accepted and not failed.has_proxy_header else None
+        result = verdicts.judge(self._visit(request, control))  # a proxy that detects protocols relays this as TCP
+        return result if result.status is Status.PASSED else None
+
     def _lacks_header(self, direct: Flow, request: Request, control: Control, evidence: Evidence) -> bool:
         """Return whether both answers are bad, although one after a PROXY header is good."""
         if control.answer is None or control.opening is not Opening.HTTP:
@@ -225,6 +237,13 @@ class _PortTest:
 
     def _verdicts(self, request: Request, control: Control) -> Verdicts:
         return Verdicts(self._testbed.spec, self._scene, request, self._proxy, control)
+
+
+def _is_http_only_for_proxy(control: Control, evidence: Evidence) -> bool:
+    """Return whether the proxy has answered our request with HTTP, which the application itself doesn't do."""
+    if control.answer is None or control.opening not in (Opening.HTTP, Opening.IF_NEEDED):
+        return False
+    return evidence.answer.kind is Kind.HTTP and control.answer.kind is not Kind.HTTP
 
 
 def _as_policy(result: ConnectionResult) -> ConnectionResult:

@@ -35,6 +35,19 @@ def wait_for_client(config):
     inbound["listener_filters_timeout"] = "0s"
 
 
+def detect_http(config):
+    """Use a port's HTTP filter chain only for what looks like HTTP, as Istio does for a port without a protocol."""
+    inbound = listener(config, "Inbound")
+    inbound["listener_filters"].append(typed("http_inspector", "filters.listener.http_inspector.v3.HttpInspector"))
+    chains = inbound["filter_chains"]
+    for chain in list(chains):
+        if any("http_connection_manager" in entry["name"] for entry in chain["filters"]):
+            match = chain["filter_chain_match"]
+            chain["filter_chain_match"] = match | {"application_protocols": ["http/1.1"]}
+            (relay,) = (other for other in chains if other["name"] == "passthrough-ipv4")
+            chains.append(relay | {"name": f"{chain['name']}-tcp", "filter_chain_match": match})
+
+
 def send_proxy_header(config, prefix="Inbound"):
     raw = typed("raw", "transport_sockets.raw_buffer.v3.RawBuffer")
     header = "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport"

@@ -44,6 +44,8 @@ NOT_FOUND = "send(http(404 if read().startswith(b'GET') else 400))"
 ECHO = "[send(data) for data in iter(read, b'')]"
 SLOW_GREETING = "time.sleep(1); send(b'220 hello\\n'); read()"
 SLOW_ANSWER = "read(); time.sleep(4); send(http(200))"
+UNKNOWN_HOST = "read().startswith(b'GET') or send(http(400))"
+COMMANDS = "[send(b'ERROR\\r\\n') for _ in iter(line, b'')]"
 HEADER = {"edit_envoy": edits.send_proxy_header}
 HTTP = {"envoy_flags": ("--http", "9000")}
 
@@ -118,6 +120,8 @@ def test_each_fault_of_outbound_traffic_fails(pod, start, only_connect, faults, 
         (HIDDEN, {}, {NEEDS_HEADER: "skipped", ALLOWLIST: "failed", SETTINGS: "passed", ECHO: "passed"}),
         (HIDDEN, {}, {SLOW_GREETING: "passed", "read()": "passed", "time.sleep(20)": "passed", "pass": "passed"}),
         (HIDDEN, HTTP, {NOT_FOUND: "passed", SETTINGS: "skipped", "read()": "failed", SLOW_ANSWER: "passed"}),
+        (HIDDEN, HTTP, {UNKNOWN_HOST: "skipped", COMMANDS: "failed"}),
+        (HIDDEN, HTTP | {"edit_envoy": edits.detect_http}, {COMMANDS: "passed", "read()": "passed", ECHO: "passed"}),
         (HIDDEN, {"edit_envoy": edits.wait_for_client}, {SLOW_GREETING: "failed"}),
         (ENVOY, HEADER, {NEEDS_HEADER: "passed", NOT_FOUND: "failed", ECHO: "failed"}),
         (ENVOY, {}, {ALLOWLIST: "passed"}),
@@ -158,6 +162,7 @@ def test_a_gateway_gets_no_connection(pod, start, only_connect):
     sh(pod.client, f"iptables -A INPUT -p tcp --dport {SERVER_PORT} --syn")
     result = verify(pod)
     assert statuses(result, "outbound") == ["skipped"]
+    assert result.answer.endswith("outbound traffic could not be tested")
     assert "-c 0 0" in sh(pod.client, "iptables -v -S INPUT").splitlines()[-1]
 
 
