@@ -1,4 +1,4 @@
-"""Images that only some checks need: an earlier release, and real servers. Each is built once."""
+"""Images that only some checks need: earlier releases, and real servers. Each is built once."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from pathlib import Path
 
 from cluster_build import BASE, BUILD, CACHE, CHECKOUT, archive_path, build_image, run, save
 
-RELEASE_COMMIT = "73ad2fac"
-RELEASE = "localhost/meshnet:0.2.0"
+RELEASE_COMMITS = {"0.2.0": "73ad2fac", "0.8.0": "e94b694a"}
 SERVERS = "localhost/servers:1"
 
 
-def build_release() -> Path:
-    """Build the image of 0.2.0 from the repository's history, and return that release's source."""
-    source = CACHE / "release-0.2.0"
-    if not archive_path(RELEASE).exists():
+def build_release(version: str) -> tuple[str, Path]:
+    """Build a release's image from the repository's history, and return its name and that release's source."""
+    image = f"localhost/meshnet:{version}"
+    source = CACHE / f"release-{version}"
+    if not archive_path(image).exists():
         source.mkdir(exist_ok=True)
-        run("git", "-C", CHECKOUT, "archive", "-o", f"{source}.tar", RELEASE_COMMIT)
+        run("git", "-C", CHECKOUT, "archive", "-o", f"{source}.tar", RELEASE_COMMITS[version])
         run("tar", "-C", source, "-xf", f"{source}.tar")
-        run(*BUILD, "-f", source / "scripts/Containerfile", "--build-arg", f"BASE={BASE}", "-t", RELEASE, source)
-        save(RELEASE)
-    return source
+        run(*BUILD, "-f", source / "scripts/Containerfile", "--build-arg", f"BASE={BASE}", "-t", image, source)
+        save(image)
+    return image, source
 
 
 def build_servers() -> None:

@@ -1,11 +1,12 @@
-"""Upgrade a cluster from the image and chart of 0.2.0, with workloads that 0.2.0 injected."""
+"""Upgrade a cluster from the images and charts of earlier releases."""
 
 import json
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, TIMEOUT_SECONDS, wait_until
-from cluster_images import RELEASE, build_release
+from cluster_images import build_release
 from cluster_probe_pods import proxy_ports
 from cluster_workloads import HIDING_SPEC, deployment
 
@@ -14,19 +15,19 @@ HELM = ("meshnet-cni", "--namespace", "kube-system", "--wait", "--timeout", f"{T
 
 def test_the_chart_and_its_workloads_are_upgraded(cluster, workloads, plugin, tmp_path):
     def inject_as_released(name, *options):
-        argv = ("env", "-C", str(source), sys.executable, "-m", "meshnet", "inject", "-", "--image", RELEASE, *options)
-        return json.loads(cluster.client(*argv, stdin=json.dumps(deployment(name, "node2", image=RELEASE))).stdout)
+        argv = ("env", "-C", str(source), sys.executable, "-m", "meshnet", "inject", "-", "--image", release, *options)
+        return json.loads(cluster.client(*argv, stdin=json.dumps(deployment(name, "node2", image=release))).stdout)
 
     def seen():
         return {name: workloads.seen(workloads.address(name)) for name in expected}
 
-    source = build_release()
-    cluster.load(RELEASE)
+    release, source = build_release("0.2.0")
+    cluster.load(release)
     spec = tmp_path / "spec.json"
     spec.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception", **HIDING_SPEC}))
     expected = {"init": CONTROL_ADDRESS, "cni": "127.0.0.6"}
     try:
-        settings = f"--set=image={RELEASE},interception.outbound.port=15011"
+        settings = f"--set=image={release},interception.outbound.port=15011"
         cluster.client("helm", "install", *HELM, str(source / "scripts/chart"), settings)
         plugin.wait_for_rollout()
         workloads.apply(inject_as_released("init"), inject_as_released("cni", "--cni", "--spec", str(spec)))
@@ -38,7 +39,7 @@ def test_the_chart_and_its_workloads_are_upgraded(cluster, workloads, plugin, tm
         assert seen() == expected and proxy_ports(cluster, workloads.namespace) == {"15011"}
 
         # Today's manifest works with the old image, as after `kubectl set image`.
-        workloads.apply(workloads.inject(deployment("old-image", "node2"), "--image", RELEASE))
+        workloads.apply(workloads.inject(deployment("old-image", "node2"), "--image", release))
         assert workloads.seen(workloads.address("old-image")) == CONTROL_ADDRESS
         workloads.assert_proxied("old-image")
         workloads.kubectl("delete", "deploy/old-image")
@@ -55,6 +56,31 @@ def test_the_chart_and_its_workloads_are_upgraded(cluster, workloads, plugin, tm
         cluster.client("helm", "upgrade", *HELM, "scripts/chart", "--reuse-values", *values)
         plugin.wait_for_rollout()
         assert [agent["spec"]["imagePullSecrets"] for agent in plugin.agents()] == [[{"name": "registry"}]] * 2
+    finally:
+        cluster.client("helm", "uninstall", *HELM)
+    wait_until(lambda: not plugin.agents(), "an agent is still there")
+    assert plugin.leftovers() == []
+
+
+def test_pods_start_with_their_rules_during_an_upgrade_from_080(cluster, namespace, plugin):
+    """0.8.0 is in the provider's own file, which today's agent must leave without a gap."""
+
+    def upgrade():
+        cluster.client("helm", "upgrade", *HELM, "scripts/chart", "--reuse-values", f"--set=image={MESHNET}")
+        plugin.wait_for_rollout()
+
+    release, source = build_release("0.8.0")
+    cluster.load(release)
+    try:
+        cluster.client("helm", "install", *HELM, str(source / "scripts/chart"), f"--set=image={release}")
+        plugin.wait_for_rollout()
+        with ThreadPoolExecutor() as pool:
+            upgrading = pool.submit(upgrade)
+            while not upgrading.done():
+                assert proxy_ports(cluster, namespace) == {"15001"}
+            upgrading.result()
+        assert proxy_ports(cluster, namespace) == {"15001"}
+        assert "FailedCreatePodSandBox" not in cluster.kubectl("-n", namespace, "get", "events")
     finally:
         cluster.client("helm", "uninstall", *HELM)
     wait_until(lambda: not plugin.agents(), "an agent is still there")
