@@ -18,6 +18,7 @@ from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import ConnectionResult, Status
 
 REDIRECTS = range(300, 400)
+RESTART = "resume or restart the application, which doesn't answer a direct connection either"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,7 @@ class Verdicts:
         if sees_client and evidence.is_unchanged and is_turned_away and self._is_applications(evidence):
             return self._skipped(f"the application itself gives the made-up client {answer}")
         problem = self._contrast(answer)
-        fix = ""
+        fix = self._fix_for_protocol(answer)
         if evidence.has_proxy_header:
             problem += ", because the proxy sends a PROXY header that the application doesn't expect"
             fix = f"make the proxy send no PROXY header to port {passed.port}, or make the application read it"
@@ -139,6 +140,13 @@ class Verdicts:
             return f"the client gets {answer}"
         return f"the client gets {answer}, but a direct connection gets {self.control.answer}"
 
+    def _fix_for_protocol(self, answer: Answer) -> str:
+        """Return the fix if the proxy speaks HTTP on a port where the application speaks something else."""
+        direct = self.control.answer
+        if answer.kind is Kind.HTTP and direct and direct.data and direct.kind not in (Kind.HTTP, Kind.HTTP2):
+            return f"let the proxy relay port {self.request.flow.port} as TCP instead of HTTP"
+        return ""
+
     def _without_handshake(self, error: OSError) -> ConnectionResult:
         flow = self.request.flow
         ports = self.spec.inbound.port
@@ -180,9 +188,9 @@ class Verdicts:
         if not evidence.is_accepted and (onward.is_abandoned or onward.response):
             return self._failed(OutcomeKind.DROPPED, f"the proxy connects to {server}, but does not relay the data")
         if not evidence.is_accepted:
-            return self._failed(
-                OutcomeKind.DROPPED, f"the application on {server} does not take the proxy's connection"
-            )
+            problem = f"the application on {server} does not take the proxy's connection"
+            is_stalled = self.control.answer == Answer()
+            return self._failed(OutcomeKind.DROPPED, problem, RESTART if is_stalled else "")
         if self.spec.inbound.original_source and evidence.source != self.request.client:
             problem = (
                 f"the application saw {source} instead of its client, although the spec has inbound.originalSource"
@@ -222,7 +230,8 @@ class Verdicts:
         else:
             is_fault = direct is not None and answer.data != direct.data and not self.proxy.has_policy
         if is_fault:
-            return self._failed(OutcomeKind.REJECTED, f"the proxy answers itself: {self._contrast(answer)}")
+            problem = f"the proxy answers itself: {self._contrast(answer)}"
+            return self._failed(OutcomeKind.REJECTED, problem, self._fix_for_protocol(answer))
         reason = f"the client gets {answer}, but was not seen to reach the application"
         return self.untested(reason) if answer.status > BAD_REQUEST else self._skipped(reason)
 

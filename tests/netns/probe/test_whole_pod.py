@@ -92,6 +92,14 @@ def test_an_unexpected_header_is_named(pod, start, only_connect):
     assert "no PROXY header" in connection.fix
 
 
+def test_tls_on_a_port_for_http_is_named(pod, start, only_connect):
+    running = start(replace(ENVOY, protocol="tls"))
+    running.start_proxy(envoy_flags=("--http", str(APP_PORT)))
+    assert "as TCP instead of HTTP" in verify(pod).connections[0].fix
+    running.start_proxy(envoy_flags=("--tcp", str(APP_PORT)))
+    assert verify(pod).connections[0].status == "passed"
+
+
 @long
 @pytest.mark.parametrize("setup", [ENVOY, HIDDEN], ids=["kept", "hidden"])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
