@@ -17,7 +17,7 @@ from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.errors import UnsupportedError
 from meshnet.core.model.names import NFT_TABLE_COMMENT
 from meshnet.core.model.observed.sockets import ListeningSocket
-from meshnet.diagnosis.observe import namespace as observing
+from meshnet.diagnosis.observe import loaded_rules as observing
 from meshnet.host import user_files
 from meshnet.probe import trace as tracing
 from meshnet.probe.trace import MatchedRule
