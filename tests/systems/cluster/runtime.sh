@@ -44,13 +44,13 @@ crio:run() {
   # The host may lack CAP_SYS_RESOURCE and the hugetlb cgroup, and CRI-O has no setting to do without them.
   cat >/usr/local/bin/modest-crun <<'END'
 #!/bin/bash
+modest='.capabilities |= map_values(. - ["CAP_SYS_RESOURCE"]) | .oomScoreAdj |= ([. // 0, 0] | max)'
+edit() { json=$(jq "$2" "$1") && echo "$json" >"$1"; }
 for argument; do
-  if [ "${previous:-}" = --bundle ]; then
-    config=$(jq '.process.capabilities |= map_values(. - ["CAP_SYS_RESOURCE"])
-      | .process.oomScoreAdj |= ([. // 0, 0] | max)
-      | del(.linux.resources.hugepageLimits)' "$argument/config.json")
-    echo "$config" >"$argument/config.json"
-  fi
+  case ${previous:-} in
+    --bundle) edit "$argument/config.json" ".process |= ($modest) | del(.linux.resources.hugepageLimits)" ;;
+    --process) edit "$argument" "$modest" ;; # for exec, and so for probes
+  esac
   previous=$argument
 done
 exec crun "$@"
