@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster_build import MESHNET
-from cluster_control import CONTROL_ADDRESS, NODES, wait_until
+from cluster_control import CONTROL_ADDRESS, NODES, TIMEOUT_SECONDS, wait_until
 from cluster_fixtures import CONF_DIR
 from cluster_probe_pods import proxy_ports
 from cluster_providers import PROVIDERS
@@ -101,6 +101,11 @@ def test_pods_have_their_rules_after_a_reboot_before_the_agent_starts(request, c
         wait_for_replacements(plugin.agents, agents)
     plugin.wait_for_rollout()
     plugin.uninstall()
+    assert plugin.leftovers([CONF_DIR]) == []
+    workloads.kubectl("delete", "deployment", "--all", "--cascade=foreground", f"--timeout={TIMEOUT_SECONDS}s")
+    if any(cluster.file(node, "/etc/runtime").read_text().strip() == "crio" for node in NODES):
+        plugin.apply("--uninstall")  # CRI-O has needed the binary to stop those pods
+        plugin.wait_for_rollout("meshnet-cni-uninstall")
     assert plugin.leftovers() == []
 
 
