@@ -9,13 +9,14 @@ from istio_images import CHARTS, HUB, ISTIO_IMAGES, build_istio_images
 SYSTEM = "istio-system"
 SMALL = {"requests": {"cpu": "10m", "memory": "32Mi"}}
 IMAGES = {"global": {"hub": HUB, "tag": "1", "imagePullPolicy": "IfNotPresent"}}
+DUAL_STACK = {"ISTIO_DUAL_STACK": "true"}
 ISTIOD = {
     "global": {"proxy": {"resources": SMALL}},
-    "meshConfig": {"defaultConfig": {"concurrency": 1}},
+    "meshConfig": {"defaultConfig": {"concurrency": 1, "proxyMetadata": DUAL_STACK}},
     # Upstream Envoy lacks Istio's filters for these three. Mutual TLS works without them.
     "telemetry": {"enabled": False},
     "pilot": {
-        "env": {"PILOT_ENABLE_METADATA_EXCHANGE": "false", "PILOT_ENABLE_ALPN_FILTER": "false"},
+        "env": {"PILOT_ENABLE_METADATA_EXCHANGE": "false", "PILOT_ENABLE_ALPN_FILTER": "false", **DUAL_STACK},
         "autoscaleEnabled": False,
         "resources": SMALL,
     },
