@@ -3,7 +3,7 @@
 import json
 import secrets
 
-from cluster_control import CONTROL_ADDRESS, NODES, TIMEOUT_SECONDS, ApiRequestError, wait_until
+from cluster_control import CONTROL_ADDRESS, CONTROL_IPV6, NODES, TIMEOUT_SECONDS, ApiRequestError, wait_until
 from istio_images import CHARTS, HUB, ISTIO_IMAGES, build_istio_images
 
 SYSTEM = "istio-system"
@@ -57,8 +57,10 @@ class Mesh:
         self.helm("istio-base", "base", {})
         self.configure()
         self._serve_names()
+        # Istio's DNS proxy listens only in its name servers' families, but a plugin captures both.
+        servers = f"nameserver {CONTROL_ADDRESS}\nnameserver {CONTROL_IPV6}\n"
         for node in NODES:
-            self.cluster.on(node, "tee", "/etc/resolv.conf", stdin=f"nameserver {CONTROL_ADDRESS}\n")
+            self.cluster.on(node, "tee", "/etc/resolv.conf", stdin=servers)
 
     def _serve_names(self):
         """Start a name server that knows only istiod. It ends with the control machine."""

@@ -23,9 +23,9 @@ def test_an_envoy_filter_without_a_return_path(cluster, apps, plain):
     apps.client("web").ask_all({"": ("http", apps.service("web"), PORTS["http"])})
     rows, findings = apps.doctor()
     assert "127.0.0.6" not in rows["web"]["app_sees"]
-    (error,) = [finding for finding in findings if finding["severity"] == "error"]
-    assert error["kind"] == "lost-reply"
-    assert "MESHNET_ORIGINAL_SOURCE" in error["fix"]
+    errors = [finding for finding in findings if finding["severity"] == "error"]
+    assert [(error["kind"], error["family"]) for error in errors] == [("lost-reply", 4), ("lost-reply", 6)]
+    assert all("MESHNET_ORIGINAL_SOURCE" in error["fix"] for error in errors)
 
 
 def test_an_excluded_port(apps, sidecar, plain):
