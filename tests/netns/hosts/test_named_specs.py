@@ -342,4 +342,5 @@ def test_an_unprivileged_user_applies_without_the_store():
     prefix = (*commands.as_user(2001), "unshare", "--map-root-user", "unshare", "--net")
     text = HEAD.replace("Host", "Interception") + "sidecar: {uids: [0], gids: [0]}\n"
     result = commands.meshnet("apply", "-", "-o", "json", text=text, prefix=prefix)
-    assert (result.code, result.data["changed"], result.data["warnings"]) == (0, True, [])
+    assert (result.code, result.data["changed"]) == (0, True)
+    assert all(warning.startswith("sidecar.") for warning in result.data["warnings"])  # only root's ids are mapped
