@@ -82,7 +82,7 @@ def build_root(root: Path) -> None:
 def unpack_next_packages(root: Path, target: Path) -> None:
     """Download NEXT_PACKAGES with lists of their own, which ``root`` has the keys for, and unpack them."""
     print_progress(f"download containerd 2 from {NEXT_DEBIAN}")
-    mirror = debian_mirror() or "http://deb.debian.org/debian"
+    _, mirror, *_ = (root / "etc/apt/sources.list").read_text().split()  # the one that debootstrap has used
     keyring = root / "usr/share/keyrings/debian-archive-keyring.gpg"
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         Path(folder, "lists/partial").mkdir(parents=True)
