@@ -13,7 +13,7 @@ docs/guides/python.md shows the most common tasks. The names below are imported 
 import sys
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 
 class _OldPaths:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tests.package_copy import copy_package
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE, RELEASE_COMMIT = "0.8.0", "e94b694a"
+RELEASE, RELEASE_COMMIT = "0.9.0", "cc806221"
 PARTS = ("meshnet", "scripts/bin")
 
 

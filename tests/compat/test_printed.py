@@ -83,7 +83,7 @@ def test_a_unit_starts_reloads_and_stops(root_bench, recorded, name, spec):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"])
 def test_the_unit_for_a_folder_starts_and_reloads(root_bench, release):
     unit = json.loads((HERE / f"releases/{release}/units.json").read_text())["folder"]
     commands = dict(re.findall(r"(?m)^Exec(\w+)=PYTHON3?(.*)", unit.replace("FOLDER", str(root_bench.folder))))
