@@ -7,7 +7,7 @@ kube-proxy may assign every service IP to the node. A process inside the pod can
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
 from meshnet.core.kernel.netlink.rtnetlink import MAIN, addresses, future_source_for, read_routing, source_address_for
@@ -27,13 +27,16 @@ EXTERNAL_ADDRESSES = (parse_address("203.0.113.1"), parse_address("2001:db8::1")
 LINK_LOCAL = (parse_cidr("169.254.0.0/16"), parse_cidr("fe80::/10"))
 
 
-def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
+def with_node_addresses(
+    facts: Facts, node_netlink: Netlink | None, read_recorded: Callable[[], Sequence[Cidr]] = tuple
+) -> Facts:
     """Return a copy of ``facts`` that includes the source addresses of the node's connections to this pod.
 
     The addresses come from $MESHNET_NODE_IPS if it is set, and otherwise from the node's routes. Raises SpecError if
     the variable is invalid.
 
     ``node_netlink`` is a socket in the node's namespace, or None if meshnet runs inside the pod.
+    ``read_recorded`` returns the node's addresses in the pod's record, whose rules may now keep a probe from leaving.
     """
     if configured := _addresses_from_environment():
         # On a bridged network, the node connects from the bridge's address, which is the pod's default gateway.
@@ -42,7 +45,8 @@ def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
         gateways = tuple(_usable_gateways(default_routes))
         origin = f"{NODE_VARIABLE} and the default gateway" if gateways else NODE_VARIABLE
         # On a routed network, it may connect from any of its interfaces, such as a tunnel.
-        answers = [cidr for cidr in _ask_routed_node(default_routes) if cidr not in (*configured, *gateways)]
+        answers = _ask_routed_node(default_routes, read_recorded)
+        answers = [cidr for cidr in answers if cidr not in (*configured, *gateways)]
         if answers:
             origin += " and the node's answer to a probe"
         return _set_node_addresses(facts, (*configured, *gateways, *answers), origin)
@@ -115,7 +119,7 @@ def _usable_gateways(routes: Iterable[Route]) -> list[Cidr]:
     return [gateway for gateway in gateways if not _is_link_local(gateway)]
 
 
-def _ask_routed_node(default_routes: Sequence[Route]) -> list[Cidr]:
+def _ask_routed_node(default_routes: Sequence[Route], read_recorded: Callable[[], Sequence[Cidr]]) -> list[Cidr]:
     """Return the node's addresses towards those of the pod's addresses that share no subnet with their gateway."""
     own_addresses = []
     routed_addresses = []
@@ -132,9 +136,16 @@ def _ask_routed_node(default_routes: Sequence[Route]) -> list[Cidr]:
         return []
     from meshnet.core.kernel.node_probe import ask_node
 
+    # Cilium drops the probe, and connects from the pod's gateway.
+    gateway_families = {gateway.family for gateway in _usable_gateways(default_routes)}
+    answers = ask_node(routed_addresses[:MAX_ADDRESSES], optional_families=gateway_families)
     # The pod itself reports a gateway that doesn't answer.
-    answers = ask_node(routed_addresses[:MAX_ADDRESSES])
-    return [cidr for cidr in answers if cidr not in own_addresses and not _is_link_local(cidr)]
+    answers = [cidr for cidr in answers if cidr not in own_addresses and not _is_link_local(cidr)]
+    silent_families = {cidr.family for cidr in routed_addresses} - {cidr.family for cidr in answers}
+    if silent_families:
+        last_recorded = {cidr.family: cidr for cidr in read_recorded()}  # an answer is recorded last
+        answers += [cidr for family, cidr in last_recorded.items() if family in silent_families]
+    return sorted(answers, key=lambda cidr: (cidr.family, cidr.network))
 
 
 def _is_link_local(address: Cidr) -> bool:

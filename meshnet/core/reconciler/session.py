@@ -16,7 +16,7 @@ from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.core.kernel.process.run import install_hint
 from meshnet.core.kernel.release import EARLY_DEMUX_FIX, is_gvisor, linux_version
 from meshnet.core.model import names
-from meshnet.core.model.cidr import Family
+from meshnet.core.model.cidr import Cidr, Family
 from meshnet.core.model.errors import (
     BusyError,
     InvalidValue,
@@ -338,9 +338,21 @@ class Session:
     def _add_node_addresses(self) -> None:
         from meshnet.core.kernel.node import with_node_addresses
 
-        self.facts = with_node_addresses(self.facts, self._node_netlink)
+        self.facts = with_node_addresses(self.facts, self._node_netlink, self._recorded_node_addresses)
         if self.facts.node and self.recorded is None:
             self.note(self.facts.node_addresses_notice)
+
+    def _recorded_node_addresses(self) -> tuple[Cidr, ...]:
+        installed = self.installed_plan()
+        if not (installed.tables or installed.nft):
+            return ()
+        from meshnet.core.reconciler.read_record import RecordError, read_record
+
+        try:
+            record = read_record(installed)
+        except RecordError:
+            return ()
+        return record.facts.node if record else ()
 
     def prefer_backend(self, backend: Backend, reason: str) -> None:
         """Replace the automatic choice of a backend. One that the caller named stays."""

@@ -103,6 +103,26 @@ def test_an_init_container_asks_a_routed_node_for_its_addresses(prefix):
     assert "node is 10.99.0.1, 10.98.0.1, fd98::1 (" in shell(ROUTED_POD + command, MESHNET_NODE_IPS="10.99.0.1")
 
 
+@pytest.mark.parametrize("backend", ["", "--native-nftables"])
+def test_a_second_run_keeps_the_address_although_the_rules_reject_its_probe(backend):
+    init = f"MESHNET_NODE_IPS=192.0.2.5 ip netns exec pod meshnet-init --spec spec.yaml {backend}"
+    rejecting = "echo 'outbound: {cidrs: [10.96.0.0/12], otherwise: reject}' >>spec.yaml"
+    _, second = shell(f"{ROUTED_POD}{rejecting}; {init}; echo SECOND; {init}").split("SECOND")
+    assert "10.98.0.1" in second and "fd98::1" in second
+
+
+def test_a_node_that_drops_the_probe_is_asked_once_if_the_gateway_is_its_address():
+    output = shell(f"""{ROUTED_POD}
+        ip addr add 10.97.0.77/32 dev cali0; ip addr add fd97::77/128 dev cali0 nodad
+        ip -n pod route add 10.97.0.77 dev eth0; ip -n pod route replace default via 10.97.0.77
+        ip -n pod route add fd97::77 dev eth0; ip -n pod route replace default via fd97::77
+        iptables -t raw -A PREROUTING -d 203.0.113.1 -j DROP; ip6tables -t raw -A PREROUTING -d 2001:db8::1 -j DROP
+        MESHNET_NODE_IPS=192.0.2.5 ip netns exec pod meshnet-init --spec spec.yaml
+        iptables-save -c -t raw; ip6tables-save -c -t raw""")
+    assert "10.97.0.77" in output and "fd97::77" in output
+    assert [int(count) <= 1 for count in re.findall(r"\[(\d+):\d+\] -A PREROUTING", output)] == [True, True]
+
+
 def test_the_first_pod_gets_the_bridges_tentative_address():
     script = """
     echo 'inbound: {excludeSources: [node]}' >>spec.yaml
