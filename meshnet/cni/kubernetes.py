@@ -65,6 +65,10 @@ def load_credentials(path: str) -> Credentials:
     return read_kubeconfig(path)
 
 
+def pods_path(node: str) -> str:
+    return f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node}"
+
+
 class Api:
     """A Kubernetes API client that retries temporary failures until the caller's ``Deadline`` expires.
 
@@ -103,10 +107,16 @@ class Api:
 
     def list_pods(self, node: str) -> list[dict[str, Any]]:
         """Return the pods on a node, from the API server's cache."""
-        query = f"fieldSelector=spec.nodeName%3D{node}&resourceVersion=0"
-        reply = self._retry(lambda: self._request("GET", f"/api/v1/pods?{query}"), f"the pods on {node}")
+        pods, _ = self.list_pods_with_version(node)
+        return pods
+
+    def list_pods_with_version(self, node: str) -> tuple[list[dict[str, Any]], str]:
+        """Like ``list_pods``, but also return the version from which a watch can continue."""
+        path = f"{pods_path(node)}&resourceVersion=0"
+        reply = self._retry(lambda: self._request("GET", path), f"the pods on {node}")
         items = reply.get("items")
-        return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
+        pods = [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
+        return pods, str((reply.get("metadata") or {}).get("resourceVersion", ""))
 
     def label(self, namespace: str, name: str, labels: dict[str, str | None]) -> None:
         """Set labels on a pod. A value of None removes the label."""
@@ -191,12 +201,12 @@ class Api:
         """Return the object at an API path, without retrying. Raises ApiError, OSError or ValueError on failure."""
         return self._request("GET", path)
 
-    def events(self, path: str, seconds: int) -> Iterator[dict[str, Any]]:
-        """Watch an API path for ``seconds`` and yield its events, which contain only object metadata.
+    def events(self, path: str, seconds: int, *, only_metadata: bool = True) -> Iterator[dict[str, Any]]:
+        """Watch an API path for ``seconds`` and yield its events.
 
         Does not retry. Raises ApiError, OSError or ValueError on failure.
         """
-        accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
+        accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1" if only_metadata else "application/json"
         path = f"{path}&watch=1&timeoutSeconds={seconds}"
         with self._send("GET", path, None, accept, timeout=seconds + ATTEMPT_TIMEOUT_SECONDS) as response:
             if response.status >= 300:
@@ -236,12 +246,22 @@ class Api:
                 name = (credentials.server_name or url.host).encode()  # a str would load the IDNA codec
                 sock = stack.enter_context(_tls_context(credentials).wrap_socket(sock, server_hostname=name))
             sock.settimeout(timeout)
+            if timeout > ATTEMPT_TIMEOUT_SECONDS:
+                _notice_silence(sock)
             send_request(sock, method, url.prefix + path, headers, b"" if body is None else encode(body).encode())
             response = read_response(stack.enter_context(sock.makefile("rb")))
             # For an eviction, the header refers to that pod's disruption budget, and not to this client.
             if (response.status == 429 or response.status >= 500) and not path.endswith("/eviction"):
                 self._not_before = time.monotonic() + _retry_after_seconds(response.headers.get("retry-after", ""))
             yield response
+
+
+def _notice_silence(sock: socket.socket) -> None:
+    """Make a watch fail within half a minute if the server has vanished, and so can't close it."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
 def _retry_after_seconds(header: str) -> float:

@@ -15,19 +15,22 @@ from meshnet.api import read_text
 from meshnet.cli import output
 from meshnet.cli.options import SECONDS, output_option, with_options
 from meshnet.cni.agent import watcher
+from meshnet.cni.agent.backoff import spread
 from meshnet.cni.agent.evictions import Evictor
 from meshnet.cni.agent.metrics import format_metrics, write_atomically
+from meshnet.cni.agent.pod_watch import PodWatch
 from meshnet.cni.agent.repair import ALL_POLICIES, PodReport, Policy, repair_node
 from meshnet.cni.agent.repair_loop import RepairLoop, format_reports
 from meshnet.cni.install import manifests as builder
 from meshnet.cni.install.installer import DesiredState, Installer, InstallPlan
 from meshnet.cni.install.manifests import READY_FILE_VARIABLE
 from meshnet.cni.install.manifests import init_container as build_fragment
-from meshnet.cni.install.node import parse_entry, parse_spec_fields, why_not_ready
+from meshnet.cni.install.node import parse_entry, parse_spec_fields
 from meshnet.cni.install.paths import PROFILES, resolve_paths
 from meshnet.cni.install.placement import find_paths
 from meshnet.cni.install.pod_values import parse_pod_values
 from meshnet.cni.install.python_plugin import python_plugin
+from meshnet.cni.install.readiness import describe_placement, why_not_ready
 from meshnet.cni.plugin.config import BACKENDS
 from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK, NotReady, UsageError
 from meshnet.core.model.facts import Facts
@@ -179,19 +182,22 @@ def watch(daemon_set: str, taint: str, node: str, ready_file: str, **options: An
 def ready(ready_file: str, **options: Any) -> int:
     """Check that the plugin is installed and can write rules on this node.
 
-    If not, prints the reason and exits with code 1.
+    If so, also says where the plugin's entry is. If not, prints the reason and exits with code 1.
 
     \b
     Example:
       meshnet cni ready --root /host
     """
-    problem = why_not_ready(find_paths(**options))
+    paths = find_paths(**options)
+    problem = why_not_ready(paths)
     if not problem and ready_file and not Path(ready_file).exists():
         problem = "the node has an earlier installation, which this agent has not replaced; see the agent's log"
     if problem:
         output.print_log(problem)
         return EXIT_NEGATIVE
+    placement = describe_placement(paths)
     output.print_result("ready", "text")
+    output.print_log(placement)
     return EXIT_OK
 
 
@@ -241,9 +247,10 @@ def repair(
       meshnet cni repair --node "$NODE_NAME" --policy apply --every 60 --metrics-file /metrics/meshnet.prom
     """
     evictor = Evictor(delete_limit)
+    pod_watch = PodWatch() if every else None
 
     def check_pods() -> list[PodReport]:
-        return repair_node(find_paths(**options), node, policy, evictor)
+        return repair_node(find_paths(**options), node, policy, evictor, pod_watch)
 
     def publish(reports: list[PodReport] | None) -> None:
         """Output the metrics. ``reports`` is None if the pods could not be checked."""
@@ -257,7 +264,7 @@ def repair(
         stop = _stop_event()
 
         def sleep_unless_stopped(seconds: float) -> bool:
-            return not stop.wait(seconds)
+            return not stop.wait(spread(seconds))
 
         RepairLoop(check_pods, publish, output.print_log, wait=sleep_unless_stopped).run(interval=every)
         return EXIT_OK

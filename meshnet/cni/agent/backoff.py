@@ -9,6 +9,17 @@ from collections.abc import Callable
 # The same as in client-go.
 FIRST_SECONDS = 0.8
 MAX_SECONDS = 30.0
+MIN_WATCH_SECONDS = 300
+
+
+def watch_seconds() -> int:
+    """Return a random duration for a watch, so that the nodes renew theirs at different times."""
+    return random.SystemRandom().randrange(MIN_WATCH_SECONDS, 2 * MIN_WATCH_SECONDS)
+
+
+def spread(seconds: float) -> float:
+    """Return a delay that is up to a quarter shorter, so that nodes which started together drift apart."""
+    return seconds * random.SystemRandom().uniform(0.75, 1)
 
 
 class Backoff:

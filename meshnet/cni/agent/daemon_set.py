@@ -10,17 +10,17 @@ import threading
 import time
 from collections.abc import Callable
 
-from meshnet.cni.agent.backoff import FIRST_SECONDS, Backoff
+from meshnet.cni.agent.backoff import Backoff, watch_seconds
 from meshnet.cni.kubernetes import Api
 from meshnet.core.model.errors import ApiError, describe_error
 
 WATCH_SECONDS = 600
-"""Duration of one watch request. A deletion between two requests is missed: by then the token is no longer valid."""
-
-RETRY_SECONDS = FIRST_SECONDS
 
 HEALTHY_SECONDS = 120.0
-"""A watch that ends sooner counts as a failure, even without an error."""
+"""A watch that has lasted this long ends the backoff."""
+
+RETRY_SECONDS = 5.0
+"""After a restart of the API server, the nodes' first attempts are spread over as many further seconds."""
 
 
 class DaemonSetWatch:
@@ -42,12 +42,12 @@ class DaemonSetWatch:
         """Return whether the DaemonSet was deleted and not recreated, waiting up to ``seconds`` for a deletion."""
         return self._deleted.wait(seconds)
 
-    def watch(self) -> None:
+    def watch(self, seconds: int = WATCH_SECONDS) -> None:
         """Process events until the API server closes the watch. Raises ApiError, OSError or ValueError on failure."""
         listing = self._api.get(self._path)
         self._update_state(exists=bool(listing.get("items")))
         version = (listing.get("metadata") or {}).get("resourceVersion", "")
-        for event in self._api.events(f"{self._path}&resourceVersion={version}", WATCH_SECONDS):
+        for event in self._api.events(f"{self._path}&resourceVersion={version}", seconds):
             if event.get("type") == "ERROR":
                 return  # the resourceVersion has expired; the caller starts a new watch
             metadata = (event.get("object") or {}).get("metadata") or {}
@@ -67,23 +67,26 @@ class DaemonSetWatch:
         backoff = Backoff(RETRY_SECONDS)
         last_problem = ""
         while True:
+            seconds = watch_seconds()
             started = time.monotonic()
-            problem = self._try_to_watch()
+            problem = self._try_to_watch(seconds)
+            duration = time.monotonic() - started
             if problem and problem != last_problem and not self.is_deleted():
                 self._log(
                     f"cannot watch DaemonSet {self._full_name} ({problem}), "
                     "so the plugin will stay installed if the DaemonSet is deleted"
                 )
                 last_problem = problem
-            if time.monotonic() - started >= HEALTHY_SECONDS:
+            if duration >= HEALTHY_SECONDS:
                 backoff.reset()
-            else:
+            # A watch that has run its course is renewed at once, because a deletion between two watches is missed.
+            if problem or duration < seconds - 1:
                 time.sleep(backoff.record_failure())
 
-    def _try_to_watch(self) -> str:
+    def _try_to_watch(self, seconds: int) -> str:
         """Watch once, and return the error, or "" if there was none."""
         try:
-            self.watch()
+            self.watch(seconds)
         except ApiError as error:
             return f"{error.status} {error}"
         except (OSError, ValueError) as error:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Literal
 
 from meshnet.cni.agent.evictions import Evictor
+from meshnet.cni.agent.pod_watch import PodWatch
 from meshnet.cni.agent.waiting import find_closed_gate, has_started
 from meshnet.cni.install.node import credentials_path, installed_config
 from meshnet.cni.install.paths import NodePaths
@@ -69,27 +70,41 @@ class PodReport:
         return self.state in STATES_WITH_CORRECT_RULES
 
 
-def repair_node(paths: NodePaths, node: str, policy: Policy, evictor: Evictor) -> list[PodReport]:
+def repair_node(
+    paths: NodePaths, node: str, policy: Policy, evictor: Evictor, watch: PodWatch | None = None
+) -> list[PodReport]:
     """Check the node's pods against the installed plugin's configuration, and apply ``policy`` to broken pods.
 
-    Raises ToolError if the plugin is not installed, and CniError if the pods cannot be listed.
+    With ``watch``, the pods come from there. Raises ToolError if the plugin is not installed, and CniError if the pods
+    cannot be listed.
     """
     config = installed_config(paths, any_network=True)
-    return repair(Api(credentials_path(config, paths.root)), config, node, policy, paths.root, evictor)
+    credentials = credentials_path(config, paths.root)
+    list_pods = partial(watch.list_pods, credentials) if watch else None
+    return repair(Api(credentials), config, node, policy, paths.root, evictor, list_pods)
 
 
 def repair(
-    api: Api, config: Config, node: str, policy: Policy, root: str = "", evictor: Evictor | None = None
+    api: Api,
+    config: Config,
+    node: str,
+    policy: Policy,
+    root: str = "",
+    evictor: Evictor | None = None,
+    list_pods: Callable[[str], list[dict[str, Any]]] | None = None,
 ) -> list[PodReport]:
     """Check each pod that should be intercepted, apply the policy, and return reports sorted by pod name.
 
     ``root`` is where the node's file system is mounted. Reuse one ``evictor`` across calls, because it remembers recent
     evictions. Raises CniError if the pods cannot be listed. An error that affects one pod goes into that pod's report.
     """
+    list_pods = list_pods or api.list_pods
     with Deadline("listing the node's pods", API_TIMEOUT_SECONDS):
-        pods = sorted(api.list_pods(node), key=_pod_identity)
+        pods = sorted(list_pods(node), key=_pod_identity)
     evictor = evictor or Evictor()
     evictor.start_round(uid for _, _, uid in map(_pod_identity, pods))
+    if policy == "waiting" and not any(map(find_closed_gate, pods)):
+        return []  # the usual round, which need not read the node's records
     sandbox_index = SandboxIndex(root, config.state_dir)
     reports = []
     for pod in pods:

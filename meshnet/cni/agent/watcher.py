@@ -1,23 +1,29 @@
-"""The node agent (``meshnet cni watch``): keeps the plugin in the pods' network while other programs change it."""
+"""The node agent (``meshnet cni watch``): keeps the plugin in the pods' network while other programs change it.
+
+One thread waits for changes of the node's files. The main thread does what may take seconds: it renews the token, tries
+the plugin, and removes the taint.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from threading import Event
 
 from meshnet.cni.agent.backoff import Backoff
 from meshnet.cni.agent.daemon_set import DaemonSetWatch
+from meshnet.cni.agent.file_events import FileEvents
+from meshnet.cni.agent.health import PluginHealth
+from meshnet.cni.agent.health import ProbeFiles as ProbeFiles
 from meshnet.cni.agent.mounts import MountCheck
 from meshnet.cni.agent.plugin_account import PluginAccount
 from meshnet.cni.install.agents import Agent
 from meshnet.cni.install.installer import DesiredState, Installer
-from meshnet.cni.install.manifests import HEARTBEAT_SUFFIX
-from meshnet.cni.install.node import credentials_path, injector_notes, installed_config, why_not_ready
-from meshnet.cni.install.node_files import Step, Write
+from meshnet.cni.install.node import credentials_path, injector_notes, installed_config
 from meshnet.cni.install.paths import NodePaths
+from meshnet.cni.install.readiness import describe_contest
 from meshnet.cni.install.trial import BrokenPluginError
 from meshnet.cni.kubernetes import Api, in_cluster_account_dir
 from meshnet.cni.plugin.limits import Deadline
@@ -25,13 +31,27 @@ from meshnet.core.model.errors import MeshnetError, UsageError, describe_error
 from meshnet.core.model.value import replace
 
 POLL_SECONDS = 1.0
-"""Polling is cheap: it takes a few stat calls."""
+"""The time between two looks at a node that isn't ready."""
 
+IDLE_SECONDS = 15.0
+"""The same for a ready node. Only changes that cause no event, such as a new runtime, wait for that."""
+
+RETRY_SECONDS = 5.0
 MAX_BACKOFF_SECONDS = 60.0
 API_TIMEOUT_SECONDS = 3.0
 
-PROVIDER_RESTART_SECONDS = 5.0
-"""How long the copy of a network outlives its original. A provider may delete its file before it writes a new one."""
+STALL_SECONDS = 120.0
+"""A longer time without a poll means that the thread for the files hangs."""
+
+UNDO_SECONDS = 0.25
+"""A program that removes the entry sooner has reacted to it. A provider that merely restarts doesn't."""
+
+SETTLE_SECONDS = 2.0
+"""An entry that has lasted this long isn't contested."""
+
+MAX_UNDONE_WRITES = 30
+CONTESTED_SECONDS = 10.0
+"""The time between two writes while another program undoes each."""
 
 DELETION_WAIT_SECONDS = 2.0
 """How long a stopping agent waits for its DaemonSet's deletion event, which has usually arrived already."""
@@ -44,31 +64,13 @@ class AgentOptions:
     ``daemon_set`` is the agent's DaemonSet, as ``namespace/name``. If set, the plugin gets tokens for the service
     account of the same name, and deleting the DaemonSet uninstalls the plugin. ``taint`` is the key of a taint to
     remove from ``node`` once it is ready. ``ready_file`` is created once this agent has installed its plugin and entry.
-    A file beside it is touched at each poll, for the liveness probe.
+    Two files beside it are for the probes.
     """
 
     daemon_set: str = ""
     taint: str = ""
     node: str = ""
     ready_file: str = ""
-
-
-class ProbeFiles:
-    """The files that the readiness and liveness probes read. Does nothing if ``ready_file`` is empty."""
-
-    def __init__(self, ready_file: str) -> None:
-        self._ready_file = ready_file
-        if ready_file:
-            Path(ready_file).unlink(missing_ok=True)  # left by a killed agent
-        self.report_alive()
-
-    def report_alive(self) -> None:
-        if self._ready_file:
-            Path(self._ready_file + HEARTBEAT_SUFFIX).touch()
-
-    def report_installed(self) -> None:
-        if self._ready_file and not Path(self._ready_file).exists():
-            Path(self._ready_file).touch()
 
 
 def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], None], stop: Event) -> None:
@@ -90,22 +92,11 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
         daemon_set.start()
         for note in injector_notes(desired.entry.get("interception") or {}):
             log(note)
-    installer = Installer(replace(desired, is_watched=True), log)
+    installer = Installer(desired, log)
+    health = PluginHealth(desired.paths, log)
     taint_remover = TaintRemover(options.taint, options.node, desired.paths, log)
-    taint_backoff = Backoff()
     agent = Agent(desired.paths.mounted_conf_dir)
-
-    def run_tasks_and_wait(seconds: float) -> bool:
-        """Run the periodic tasks, then sleep. Return False if the agent should stop."""
-        probe_files.report_alive()
-        mounts.require_writable()
-        if account:
-            account.renew()
-        if taint_backoff.is_over():
-            taint_remover.remove_if_ready()
-            if taint_remover.has_failed:
-                taint_backoff.record_failure()
-        return not stop.wait(seconds)
+    events = FileEvents(desired.paths, installer.input_files, log)
 
     def standby_reason() -> str:
         """Return the reason why this agent must not change files now, or "" if it may."""
@@ -113,8 +104,32 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
             return "the DaemonSet was deleted"
         return "" if agent.try_to_lead() else "standing by: a newer agent has taken over this node"
 
-    Watcher(installer, log, run_tasks_and_wait, standby_reason=standby_reason).run(probe_files.report_installed)
+    watcher = Watcher(installer, log, events.wait, standby_reason=standby_reason, on_contest=agent.mark_contest)
+
+    def run_tasks() -> float:
+        """Run the periodic tasks, and return the seconds until they are due again."""
+        if not watcher.is_stalled():
+            probe_files.report_alive()
+        mounts.require_writable()
+        if account:
+            account.renew()
+        needs_readiness = bool(options.ready_file) or not taint_remover.is_done
+        is_ready = needs_readiness and watcher.is_installed and health.is_working()
+        probe_files.report_ready(is_ready)
+        if is_ready:
+            taint_remover.remove()
+        return IDLE_SECONDS if is_ready and taint_remover.is_done else POLL_SECONDS
+
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        watching = pool.submit(watcher.run, probe_files.report_installed)
+        try:
+            while not watching.done() and not stop.wait(run_tasks()):
+                pass
+        finally:
+            events.stop()
+    events.close()
     agent.resign()
+    watching.result()
     if daemon_set and daemon_set.is_deleted(DELETION_WAIT_SECONDS):
         for notice in installer.uninstall().notices:
             log(notice)
@@ -137,24 +152,20 @@ def _resolve_daemon_set(full_name: str) -> tuple[Api, str, str]:
 
 
 class TaintRemover:
-    """Removes the node's start-up taint once the plugin is ready. Does nothing if ``key`` is empty."""
+    """Removes the node's start-up taint. Does nothing if ``key`` is empty."""
 
     def __init__(self, key: str, node: str, paths: NodePaths, log: Callable[[str], None]) -> None:
         self._key = key
         self._node = node
         self._paths = paths
         self._log = log
-        self._is_done = not key
+        self._backoff = Backoff()
         self._last_problem = ""
+        self.is_done = not key
 
-    @property
-    def has_failed(self) -> bool:
-        """Whether an attempt has failed, and none has succeeded since."""
-        return bool(self._last_problem) and not self._is_done
-
-    def remove_if_ready(self) -> None:
-        """Remove the taint if the plugin is ready. A failure is logged, and retried on the next call."""
-        if self._is_done or why_not_ready(self._paths):
+    def remove(self) -> None:
+        """Remove the taint. A failure is logged, and a later call retries after a delay."""
+        if self.is_done or not self._backoff.is_over():
             return
         try:
             credentials = credentials_path(installed_config(self._paths), self._paths.root)
@@ -162,21 +173,22 @@ class TaintRemover:
                 removed = Api(credentials).remove_taint(self._node, self._key)
             if removed:
                 self._log(f"removed taint {self._key} from node {self._node}")
-            self._is_done = True
+            self.is_done = True
         except MeshnetError as error:  # the API request failed, or the plugin has just been uninstalled
             if error.message != self._last_problem:
                 self._log(f"cannot remove taint {self._key}, will retry: {error.message}")
             self._last_problem = error.message
+            self._backoff.record_failure()
 
 
 class Watcher:
-    """Polls the node's CNI files and reinstalls the plugin when they change.
+    """Reinstalls the plugin as soon as the node's CNI files change.
 
-    It backs off if another program keeps rewriting the configuration. Otherwise the two would overwrite each other
-    constantly, and only some new pods would get the plugin.
+    It slows down only if another program undoes each of its writes at once, and then calls ``on_contest`` with true.
+    Otherwise the two would keep a core busy.
 
-    ``wait`` sleeps for the given number of seconds and returns False to stop. ``standby_reason`` returns why this
-    process must not change files now, or "" if it may.
+    ``wait`` sleeps until a file changes, for at most the given number of seconds, and returns False to stop.
+    ``standby_reason`` returns why this process must not change files now, or "" if it may.
     """
 
     def __init__(
@@ -186,88 +198,118 @@ class Watcher:
         wait: Callable[[float], bool],
         clock: Callable[[], float] = time.monotonic,
         standby_reason: Callable[[], str] = lambda: "",
+        on_contest: Callable[[bool], None] = lambda _: None,
     ) -> None:
         self._installer = installer
         self._log = log
         self._wait = wait
         self._clock = clock
         self._standby_reason = standby_reason
+        self._on_contest = on_contest
         self._last_fingerprint: tuple[object, ...] | None = None
         self._last_problem = ""
-        self._backoff = 0.0
-        self._last_write: float | None = None
-        self._written_texts: dict[str, str] = {}
-        self._network_lost_at: float | None = None
+        self._last_notices: tuple[str, ...] = ()
+        self._last_poll = clock()
+        self._retry_at = 0.0
+        self._paused_until = 0.0
+        self._written_at: float | None = None
+        """When the entry was written, until it has been undone or has settled."""
+        self._undone_writes = 0
+        self.is_installed = False
+
+    @property
+    def is_contested(self) -> bool:
+        return self._undone_writes >= MAX_UNDONE_WRITES
+
+    def is_stalled(self) -> bool:
+        return self._clock() - self._last_poll > STALL_SECONDS
 
     def run(self, on_installed: Callable[[], None] = lambda: None) -> None:
-        """Poll until ``wait`` returns False."""
+        """Poll at each event, until ``wait`` returns False."""
         while True:
-            if self.poll():
+            is_installed = self.poll()
+            if is_installed:
                 on_installed()
-            if not self._wait(POLL_SECONDS):
+            self.is_installed = is_installed and not self.is_contested
+            is_idle = self.is_installed and self._written_at is None
+            if not self._wait(IDLE_SECONDS if is_idle else POLL_SECONDS):
                 return
 
     def poll(self) -> bool:
         """Reinstall the plugin if its files have changed. Return True if it is installed, or False to retry later."""
-        now = self._clock()
+        self._last_poll = self._clock()
         try:
-            reason = self._standby_reason()
+            return self._poll()
         except OSError as error:
-            reason = f"waiting: {describe_error(error)}"
-        if reason:
+            self._log_once(f"waiting: {describe_error(error)}")
+            return False
+
+    def _poll(self) -> bool:
+        if reason := self._standby_reason():
             self._log_once(reason)
+            self._last_fingerprint = None
+            return False
+        self._follow_last_write()
+        if self._clock() < self._paused_until:
             return False
         fingerprint = self._installer.fingerprint()
-        if fingerprint == self._last_fingerprint and not self._last_problem:
-            return True
-        if self._last_write is not None and now < self._last_write + self._backoff:
-            return False
-        if self._awaits_provider(now):
-            return False
+        is_retry_due = bool(self._last_problem) and self._clock() >= self._retry_at
+        if fingerprint == self._last_fingerprint and not is_retry_due:
+            return not self._last_problem
+        # This is the state before the install, so the next poll notices whatever has changed since.
+        self._last_fingerprint = fingerprint
+        return self._install()
+
+    def _install(self) -> bool:
+        earlier_writes = self._installer.entry_writes
         try:
-            plan = self._installer.install(allow_partial=True)
+            notices = self._installer.install(allow_partial=True).notices
         except MeshnetError as error:
-            self._log_once("; ".join([f"waiting: {describe_error(error)}", *error.hint.splitlines()]))
-            self._last_fingerprint = fingerprint
-            if isinstance(error, BrokenPluginError):  # each attempt copies the whole plugin
-                self._last_write = now
-                self._backoff = MAX_BACKOFF_SECONDS
+            self._record_failure(error)
             return False
-        self._last_problem = ""
-        wrote_config = bool(plan.entry_steps)
-        if not all(map(self._follows_own_write, plan.entry_steps)):
-            self._record_write(now)
-            for notice in plan.notices:
+        finally:
+            if self._installer.entry_writes > earlier_writes:
+                self._written_at = self._clock()
+                self._last_fingerprint = None
+        if self._written_at is None:
+            self._end_contest()
+        if not self.is_contested:
+            self._last_problem = ""
+        for notice in notices:
+            if notice not in self._last_notices:
                 self._log(notice)
-        self._written_texts |= {step.path: step.after for step in plan.entry_steps if isinstance(step, Write)}
-        # After a write, clear the fingerprint to force a full check at the next poll. Another program may already
-        # have changed the files again.
-        self._last_fingerprint = None if wrote_config else fingerprint
+        self._last_notices = notices
         return True
 
-    def _awaits_provider(self, now: float) -> bool:
-        """Return whether the network's file has vanished so recently that its provider may just be restarting."""
-        if not self._installer.has_lost_network():
-            self._network_lost_at = None
-            return False
-        if self._network_lost_at is None:
-            self._network_lost_at = now
-        return now < self._network_lost_at + PROVIDER_RESTART_SECONDS
+    def _record_failure(self, error: MeshnetError) -> None:
+        self._log_once("; ".join([f"waiting: {describe_error(error)}", *error.hint.splitlines()]))
+        self._retry_at = self._clock() + RETRY_SECONDS
+        if isinstance(error, BrokenPluginError):  # each attempt copies the whole plugin
+            self._paused_until = self._clock() + MAX_BACKOFF_SECONDS
 
-    def _follows_own_write(self, step: Step) -> bool:
-        """Return whether a step updates a file that no other program has touched, which is no reason to back off."""
-        return isinstance(step, Write) and step.before == self._written_texts.get(step.path)
+    def _follow_last_write(self) -> None:
+        """Count the writes that another program undoes at once, and pause after too many."""
+        if self._written_at is None:
+            return
+        age = self._clock() - self._written_at
+        plan = self._installer.plan()
+        if not (plan.entry_steps or plan.upkeep_steps):
+            if age >= SETTLE_SECONDS:
+                self._written_at = None
+                self._end_contest()
+            return
+        self._written_at = None
+        if age < UNDO_SECONDS:
+            self._undone_writes += 1
+        if self.is_contested:
+            self._on_contest(True)
+            self._log_once(f"waiting: {describe_contest(self._installer.paths)}")
+            self._paused_until = self._clock() + CONTESTED_SECONDS
 
-    def _record_write(self, now: float) -> None:
-        """Record a write to the configuration. Double the backoff if the last write was recent, otherwise reset it."""
-        if self._last_write is not None:
-            recent_seconds = 4 * max(self._backoff, POLL_SECONDS)
-            if now - self._last_write < recent_seconds:
-                self._backoff = min(max(2 * self._backoff, POLL_SECONDS), MAX_BACKOFF_SECONDS)
-                self._log(f"another program keeps rewriting the CNI configuration; next check in {self._backoff:g} s")
-            else:
-                self._backoff = 0.0
-        self._last_write = now
+    def _end_contest(self) -> None:
+        if self.is_contested:
+            self._on_contest(False)
+        self._undone_writes = 0
 
     def _log_once(self, problem: str) -> None:
         """Log a problem unless it repeats the previous one."""

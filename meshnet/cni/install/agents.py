@@ -10,10 +10,13 @@ from __future__ import annotations
 import fcntl
 import os
 import tempfile
+from pathlib import Path
 
 from meshnet.cni.install.node_files import TEMP_PREFIX
 
 LEADER_FILE = ".meshnet-agent"
+CONTEST_FILE = f"{TEMP_PREFIX}contested"
+"""Exists while another program undoes each write of the leader. Every release's uninstaller removes this prefix."""
 
 
 class Agent:
@@ -38,6 +41,14 @@ class Agent:
         self._become_leader()
         return True
 
+    def mark_contest(self, is_contested: bool) -> None:
+        """Tell ``meshnet cni ready`` whether another program undoes each write. Raises OSError on failure."""
+        path = Path(self._directory, CONTEST_FILE)
+        if is_contested:
+            path.touch()
+        else:
+            path.unlink(missing_ok=True)
+
     def resign(self) -> None:
         """Release the lock, so that another agent can take over or the plugin can be uninstalled."""
         if self._lock_fd is not None:
@@ -52,6 +63,7 @@ class Agent:
         if self._lock_fd is not None:  # left over from the last time this agent was leader
             os.close(self._lock_fd)
         self._lock_fd = fd
+        self.mark_contest(False)
 
 
 def is_agent_running(directory: str) -> bool:
@@ -67,6 +79,11 @@ def is_agent_running(directory: str) -> bool:
     finally:
         os.close(fd)
     return False
+
+
+def is_contested(directory: str) -> bool:
+    """Return whether a running agent says that another program undoes each of its writes."""
+    return os.path.exists(f"{directory}/{CONTEST_FILE}") and is_agent_running(directory)
 
 
 def _is_same_file(fd: int, path: str) -> bool:

@@ -93,29 +93,38 @@ def names_plugin(text: str) -> bool:
     return ENTRY_TYPE.search(text) is not None
 
 
-def reject_conflicts(plugin_types: Iterable[str]) -> None:
-    """Raise NotReady if one of the plugins belongs to another mesh."""
+def find_conflict(plugin_types: Iterable[str]) -> NotReady | None:
+    """Return the error for a plugin that belongs to another mesh, or None if there is none."""
     for plugin_type in plugin_types:
         if plugin_type in CONFLICTING_PLUGINS:
-            raise NotReady(
+            return NotReady(
                 f"{plugin_type} conflicts with {PLUGIN_TYPE}: both would redirect traffic",
                 f"uninstall {plugin_type}, for example with `helm uninstall`. Running pods keep their rules",
             )
+    return None
+
+
+def reject_conflicts(plugin_types: Iterable[str]) -> None:
+    """Raise NotReady if one of the plugins belongs to another mesh."""
+    if conflict := find_conflict(plugin_types):
+        raise conflict
 
 
 def add_entry(text: str, entry: dict[str, Any]) -> str:
     """Return the .conflist text with ``entry`` as its last plugin, replacing any existing meshnet-cni entry."""
-    base_text = remove_entry(text)
-    plugins = parse_plugins(base_text)
-    reject_conflicts(plugin.data["type"] for plugin in plugins)
-    last = plugins[-1]
-    # Follow the file's layout: if the last plugin starts a line, put the entry on a new line with the same indent.
-    line_start = base_text.rfind("\n", 0, last.start) + 1
-    indent = base_text[line_start : last.start]
+    new_text = append_plugin(remove_entry(text), entry)
+    return new_text if "cniVersion" in parse_members(new_text) else _insert_version(new_text)
+
+
+def append_plugin(text: str, plugin: dict[str, Any]) -> str:
+    """Return the .conflist text with another plugin at the end of its list."""
+    last = parse_plugins(text)[-1]
+    # Follow the file's layout: if the last plugin starts a line, put the new one on a new line with the same indent.
+    line_start = text.rfind("\n", 0, last.start) + 1
+    indent = text[line_start : last.start]
     starts_a_line = line_start > 0 and not indent.strip(WHITESPACE)
     separator = f",\n{indent}" if starts_a_line else ", "
-    new_text = f"{base_text[: last.end]}{separator}{json.dumps(entry)}{base_text[last.end :]}"
-    return new_text if "cniVersion" in parse_members(new_text) else _insert_version(new_text)
+    return f"{text[: last.end]}{separator}{json.dumps(plugin)}{text[last.end :]}"
 
 
 def remove_entry(text: str) -> str:
@@ -157,12 +166,13 @@ def _is_wrapped(text: str) -> bool:
 
 
 def find_entry(text: str) -> dict[str, Any] | None:
-    """Return the meshnet-cni entry of a list, or None if it is missing, duplicated or not the last plugin."""
-    types = [plugin.data["type"] for plugin in parse_plugins(text)]
-    if types.count(PLUGIN_TYPE) != 1 or types[-1] != PLUGIN_TYPE:
-        return None
-    entry: dict[str, Any] = parse_plugins(text)[-1].data
-    return entry
+    """Return the meshnet-cni entry of a list, or None if it is missing, duplicated or the first plugin.
+
+    It need not be the last, because another installer that wants that place would move its own plugin back at once.
+    """
+    plugins = parse_plugins(text)
+    entries: list[dict[str, Any]] = [plugin.data for plugin in plugins if plugin.data["type"] == PLUGIN_TYPE]
+    return entries[0] if len(entries) == 1 and plugins[0].data["type"] != PLUGIN_TYPE else None
 
 
 def wrap_in_list(text: str, entry: dict[str, Any]) -> str:

@@ -17,10 +17,11 @@ from typing import Any
 
 from meshnet.cni.install import multus, removal
 from meshnet.cni.install.agents import is_agent_running
-from meshnet.cni.install.conflist import PLUGIN_TYPE
+from meshnet.cni.install.conflist import PLUGIN_TYPE, names_plugin
+from meshnet.cni.install.folder_readers import runtime_fingerprint
 from meshnet.cni.install.network_files import BACKUP_SUFFIX as BACKUP_SUFFIX
-from meshnet.cni.install.network_files import NetworkFiles
-from meshnet.cni.install.networks import CONFIG_EXTENSIONS, Network, list_networks
+from meshnet.cni.install.network_files import NetworkFiles, folder_entries
+from meshnet.cni.install.networks import CONFIG_EXTENSIONS, Network
 from meshnet.cni.install.node_files import (
     BINARY_NAME,
     CopyPlugin,
@@ -29,15 +30,18 @@ from meshnet.cni.install.node_files import (
     Write,
     directory_digest,
     execute_step,
+    file_fingerprint,
     format_diff,
     lock_directory,
     read_text,
+    tree_fingerprint,
     version_in_use,
 )
 from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.install.placement import Placement, find_placement, runtime_directories
 from meshnet.cni.install.plugin_kubeconfig import KUBECONFIG as KUBECONFIG
 from meshnet.cni.install.plugin_kubeconfig import build_kubeconfig
+from meshnet.cni.install.reload import may_have_cached_entry, reload_folders
 from meshnet.cni.install.trial import require_working_plugin
 from meshnet.cni.plugin.config import ANNOTATIONS_CAPABILITY
 from meshnet.core.model.errors import InvalidValue, MeshnetError, NotReady, PermissionMissing, ToolError
@@ -55,7 +59,6 @@ class DesiredState:
     ``build_dir``: the directory with the plugin's files, or "" if the binary is already on the node.
     ``service_account_dir``: the directory with the token, or "" if the plugin does not use the Kubernetes API.
     ``former_paths``: other places from which ``uninstall`` removes the plugin.
-    ``is_watched``: an agent keeps following the network's file, so the entry can go in a copy of it.
     """
 
     paths: NodePaths
@@ -63,7 +66,6 @@ class DesiredState:
     build_dir: str = ""
     service_account_dir: str = ""
     former_paths: tuple[NodePaths, ...] = ()
-    is_watched: bool = False
 
     def __post_init__(self) -> None:
         if self.build_dir and not os.path.isfile(f"{self.build_dir}/{BINARY_NAME}"):
@@ -90,13 +92,14 @@ class InstallPlan:
     """The steps that install or uninstall the plugin.
 
     ``entry_steps`` edit network configurations. ``support_steps`` change the binary and the kubeconfig. ``blocker``, if
-    set, is the reason why the plan cannot be completed yet.
+    set, is the reason why the plan cannot be completed yet. An agent then executes only ``upkeep_steps``.
     """
 
     support_steps: tuple[Step, ...] = ()
     entry_steps: tuple[Step, ...] = ()
     blocker: NotReady | None = None
     notices: tuple[str, ...] = ()
+    upkeep_steps: tuple[Step, ...] = ()
 
     @property
     def changed(self) -> bool:
@@ -120,6 +123,17 @@ class Installer:
         self._paths = desired.paths
         self._conf_dir = desired.paths.mounted_conf_dir
         self._mounted_bin_dir = desired.paths.mounted_bin_dir
+        self.entry_writes = 0
+        """How often ``install`` has written the entry."""
+        self._needs_reload = True  # an earlier process may have been killed between its write and the reload
+        self._current_binary: object = None
+        """The fingerprints of the build and the installed plugin when they last had the same digest."""
+        self._working_binary: object = None
+        """That of the plugin when it last started. Either check is too slow to repeat while pods miss the entry."""
+
+    @property
+    def paths(self) -> NodePaths:
+        return self._paths
 
     def install_with_retry(self, seconds: float) -> InstallPlan:
         """Call ``install``, retrying for up to ``seconds`` while it raises NotReady."""
@@ -141,7 +155,7 @@ class Installer:
 
         Raises NotReady if the plugin's entry cannot be added yet, for example because the node has no network. By
         default, nothing is changed in that case. With ``allow_partial``, the support files are still installed, and
-        meshnet's copies of networks still follow their originals.
+        what is installed already is kept up to date.
 
         Raises ToolError or PermissionMissing if a file cannot be changed, and ToolError if the plugin doesn't start.
         """
@@ -151,15 +165,10 @@ class Installer:
             with lock_directory(self._conf_dir):
                 plan = self.plan()
                 if plan.blocker is None:
-                    if plan.entry_steps and not any(isinstance(step, CopyPlugin) for step in plan.support_steps):
-                        self._check_plugin(f"{self._mounted_bin_dir}/{BINARY_NAME}")
-                    self._execute((*plan.support_steps, *plan.entry_steps))
+                    self._install(plan.support_steps, plan.entry_steps)
                     return plan
                 if allow_partial:
-                    self._execute(plan.support_steps)
-                    files = NetworkFiles(self._conf_dir)
-                    files.refresh_copies()
-                    self._execute(files.steps())
+                    self._install(plan.support_steps, plan.upkeep_steps)
                 raise plan.blocker
         except OSError as error:
             raise _convert_os_error(error) from error
@@ -173,10 +182,13 @@ class Installer:
         try:
             with lock_directory(self._conf_dir):
                 plan = self.plan_removal()
-                self._execute(plan.entry_steps)
+                # An earlier run may have been killed before the runtime had learnt of the removal.
+                needs_reload = bool(plan.entry_steps) or any(map(may_have_cached_entry, self._conf_dirs_to_clean()))
+                if needs_reload:
+                    self._remove_entries(plan.entry_steps)
                 if plan.blocker is not None:
                     raise plan.blocker
-            if plan.entry_steps:
+            if needs_reload:
                 self._log(f"waiting {RUNTIME_RELOAD_SECONDS:g} s for containers that are still starting")
                 time.sleep(RUNTIME_RELOAD_SECONDS)
             with lock_directory(self._conf_dir):
@@ -200,17 +212,18 @@ class Installer:
             if self._paths.multus:
                 entry_steps = multus.config_steps(self._conf_dir, self._build_entry())
                 return InstallPlan(support_steps, entry_steps, blocker=self._absent_binary_error())
-            placement = find_placement(self._paths)
-            entry_steps, notices = self._entry_steps(placement)
+            plan = self._plan_entry(find_placement(self._paths))
         except NotReady as error:
-            return InstallPlan(support_steps, blocker=error)
-        return InstallPlan(support_steps, entry_steps, self._absent_binary_error(), notices)
+            return InstallPlan(support_steps, blocker=error, upkeep_steps=self._copy_steps())
+        if absent_binary := self._absent_binary_error():
+            plan = replace(plan, blocker=absent_binary, upkeep_steps=self._copy_steps())
+        return replace(plan, support_steps=support_steps)
 
     def plan_removal(self) -> InstallPlan:
         """Return the plan for ``uninstall`` without changing anything. Raises OSError if a file is unreadable."""
         places = (self._paths, *self._desired.former_paths)
         conf_dirs = [paths.conf_dir for paths in places]
-        mounted_conf_dirs = removal.distinct_directories(self._paths.root, conf_dirs)
+        mounted_conf_dirs = self._conf_dirs_to_clean()
         if any(map(is_agent_running, mounted_conf_dirs)):
             return InstallPlan(
                 blocker=NotReady(
@@ -225,6 +238,8 @@ class Installer:
             files = NetworkFiles(directory)
             blocker = files.remove_entries() or blocker
             entry_steps += files.steps()
+            for path in removal.unfinished_folder_files(directory):
+                entry_steps.append(Remove(path, f"remove {path}", in_folder=True))
             support_files += removal.own_files(directory)
         bin_dirs = removal.distinct_directories(self._paths.root, [paths.bin_dir for paths in places])
         binaries = [path for directory in bin_dirs for path in removal.binary_files(directory)]
@@ -237,7 +252,14 @@ class Installer:
         return InstallPlan(support_steps, tuple(entry_steps), blocker, notices)
 
     def fingerprint(self) -> tuple[object, ...]:
-        """Return a value that changes whenever a network, a binary, the runtime's settings or the credentials do."""
+        """Return a value that changes whenever a network, a binary, the runtime or the credentials do."""
+        # CRI-O starts to use a network as soon as its binaries arrive.
+        bin_dirs, conf_dirs = runtime_directories(self._paths)
+        paths = [*self.input_files(), *(self._paths.root + directory for directory in bin_dirs)]
+        return (*conf_dirs, runtime_fingerprint(self._paths), *((path, file_fingerprint(path)) for path in paths))
+
+    def input_files(self) -> list[str]:
+        """Return the paths of the networks, the credentials and the plugin."""
         paths = [
             f"{parent}/{name}"
             for parent, _, names in os.walk(self._conf_dir)
@@ -246,16 +268,35 @@ class Installer:
         ]
         if account_dir := self._desired.service_account_dir:
             paths += [f"{account_dir}/token", f"{account_dir}/ca.crt", f"{self._conf_dir}/{KUBECONFIG}"]
-        paths.append(f"{self._mounted_bin_dir}/{BINARY_NAME}")
-        # CRI-O starts to use a network as soon as its binaries arrive.
-        bin_dirs, conf_dirs = runtime_directories(self._paths)
-        paths += [self._paths.root + directory for directory in bin_dirs]
-        return (*conf_dirs, *((path, _file_fingerprint(path)) for path in sorted(paths)))
+        return sorted([*paths, f"{self._mounted_bin_dir}/{BINARY_NAME}"])
 
-    def has_lost_network(self) -> bool:
-        """Return whether meshnet's copy is the only network for pods that is left."""
-        has_network = not all(network.unsuitable_reason for network in list_networks(self._conf_dir))
-        return not has_network and NetworkFiles(self._conf_dir).has_orphaned_copy()
+    def _install(self, support_steps: tuple[Step, ...], entry_steps: tuple[Step, ...]) -> None:
+        """Execute the steps. No entry is written before the plugin has started once."""
+        is_copied = any(isinstance(step, CopyPlugin) for step in support_steps)  # that step starts it
+        adds_entry = any(isinstance(step, Write) and names_plugin(step.after) for step in entry_steps)
+        if adds_entry and not is_copied and self._binary_fingerprint() != self._working_binary:
+            self._check_plugin(f"{self._mounted_bin_dir}/{BINARY_NAME}")
+        self._needs_reload |= bool(entry_steps)
+        try:
+            self._execute((*support_steps, *entry_steps))
+        finally:
+            if self._needs_reload:
+                reload_folders(self._conf_dir)
+                self._needs_reload = False
+        self.entry_writes += adds_entry
+        if adds_entry or is_copied:
+            self._working_binary = self._binary_fingerprint()
+
+    def _remove_entries(self, steps: tuple[Step, ...]) -> None:
+        for directory in self._conf_dirs_to_clean():
+            reload_folders(directory)  # this notes that a folder has the entry, even one that was saved by hand
+        self._execute(steps)
+        for directory in self._conf_dirs_to_clean():
+            reload_folders(directory)
+
+    def _conf_dirs_to_clean(self) -> list[str]:
+        places = (self._paths, *self._desired.former_paths)
+        return removal.distinct_directories(self._paths.root, [paths.conf_dir for paths in places])
 
     def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
@@ -283,14 +324,24 @@ class Installer:
         build_dir = self._desired.build_dir
         if not build_dir:
             return ()
+        fingerprint = (tree_fingerprint(build_dir), self._binary_fingerprint())
+        if fingerprint == self._current_binary:
+            return ()
         digest = directory_digest(build_dir)
         installed_dir = version_in_use(self._mounted_bin_dir)
         # Compare the contents, because a power cut can leave the installed files empty.
         if installed_dir and directory_digest(f"{self._mounted_bin_dir}/{installed_dir}") == digest:
+            self._current_binary = fingerprint
             return ()
         return (
             CopyPlugin(build_dir, self._mounted_bin_dir, f"copy {BINARY_NAME} {digest} to {self._mounted_bin_dir}"),
         )
+
+    def _binary_fingerprint(self) -> object:
+        """Return a value that changes along with any file of the installed plugin."""
+        installed_dir = version_in_use(self._mounted_bin_dir)
+        files = tree_fingerprint(f"{self._mounted_bin_dir}/{installed_dir}") if installed_dir else None
+        return file_fingerprint(f"{self._mounted_bin_dir}/{BINARY_NAME}"), files
 
     def _kubeconfig_steps(self) -> tuple[Step, ...]:
         """Return the step that writes the kubeconfig, or () if it is up to date or not needed.
@@ -306,22 +357,37 @@ class Installer:
             return ()
         return (Write(path, text, f"write {path} with the service account's token", before, secret=True),)
 
-    def _entry_steps(self, placement: Placement) -> tuple[tuple[Step, ...], tuple[str, ...]]:
-        """Return the steps that bring the plugin's entry up to date, and the notices about its network."""
+    def _plan_entry(self, placement: Placement) -> InstallPlan:
+        """Return the plan that brings the plugin's entry up to date."""
         entry = self._build_entry()
-        files = NetworkFiles(self._conf_dir)
+        files = NetworkFiles(self._conf_dir, placement.folder_readers)
+        conflict = files.find_conflict(placement.network)
+        # Another mesh keeps the plugin out of a network. Its arrival doesn't take the plugin from our pods.
+        if conflict and not self._is_installed(files, placement.network):
+            raise conflict
         files.refresh_copies()
         files.restore_renamed_files()
-        # podman and nerdctl select a network by its name, which two files must not share.
-        prefers_copy = self._desired.is_watched and not self._paths.network
-        copied_file = files.add_entry(
-            placement.network, entry, can_add_file=placement.can_add_file, prefers_copy=prefers_copy
-        )
+        copied_file = files.add_entry(placement.network, entry, can_add_file=placement.can_add_file)
         for network in placement.skipped:  # the runtime may return to one of these
             with contextlib.suppress(NotReady):
                 if files.find_entry(network) and not network.unsuitable_reason:
                     files.add_entry(network, entry, can_add_file=placement.can_add_file)
-        return files.steps(), (*placement.notices, *_network_notices(placement.network, copied_file))
+        files.remove_former_entries(placement.network)
+        notices = (*placement.notices, *_network_notices(placement.network, copied_file))
+        if conflict:
+            return InstallPlan(blocker=conflict, notices=notices, upkeep_steps=files.steps())
+        return InstallPlan(entry_steps=files.steps(), notices=notices)
+
+    def _is_installed(self, files: NetworkFiles, network: Network) -> bool:
+        # The other installer may have put a network of its own in front, or converted Multus's file to a list.
+        return bool(files.find_entry(network)) or (not self._paths.network and bool(folder_entries(self._conf_dir)))
+
+    def _copy_steps(self) -> tuple[Step, ...]:
+        """Return the steps that keep a copy from hiding its original's changes."""
+        files = NetworkFiles(self._conf_dir)
+        with contextlib.suppress(NotReady):
+            files.refresh_copies()
+        return files.steps()
 
     def _build_entry(self) -> dict[str, Any]:
         """Return the complete entry, including its type and the settings for API access."""
@@ -352,18 +418,7 @@ def _network_notices(network: Network, copied_file: str) -> list[str]:
         )
     if network.owner == "podman":
         notices.append("podman uses this network only with its CNI backend; see networkBackend in `podman info`")
-    if "cilium-cni" in network.plugins:
-        notices.append(f"Cilium keeps removing {PLUGIN_TYPE} from this network unless cni.exclusive is false")
     return notices
-
-
-def _file_fingerprint(path: str) -> tuple[int, ...]:
-    """Return a file's (inode, size, modification time), or () if it is inaccessible."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return ()
-    return (status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 def _convert_os_error(error: OSError) -> MeshnetError:

@@ -10,13 +10,13 @@ Its pod behaves like this:
   volume busy. ``/`` must be a shared mount, as it is under systemd. The installer's own root is read-only.
 - Readiness: The node has this agent's plugin and entry, and the plugin can write rules. On k3s, the bundled iptables
   counts.
-- Liveness: Fails if the installer has stalled for three minutes, or repair for fifteen. An outage of the API server
-  doesn't affect it.
+- Liveness: Fails if the installer has stalled for about five minutes, or repair for fifteen. An outage of the API
+  server doesn't affect it.
 - Repair's log: One line when a pod's state changes. The metrics are in that container's ``/run/meshnet-repair.prom``.
 - Restarts: The agent exits if the node replaces a CNI directory, as a refresh of MicroK8s does, to get new mounts.
-- API requests: After a failed watch or taint removal it waits about a second. That doubles, up to between 30 and 60
-  seconds.
-- Certificates: A new cluster CA reaches the plugin's kubeconfig within seconds of reaching the agent's pod.
+- API requests: It watches its DaemonSet and the node's pods. After a failure it waits for a random time, which grows
+  to at most a minute.
+- Certificates: A new cluster CA reaches the plugin's kubeconfig within 15 seconds of reaching the agent's pod.
 """
 
 from __future__ import annotations
@@ -48,6 +48,10 @@ PACKED_DIR = "/opt/meshnet/meshnet-cni"
 READY_FILE_VARIABLE = "MESHNET_READY_FILE"
 READY_FILE = "/run/meshnet-ready"
 HEARTBEAT_SUFFIX = ".alive"
+WORKING_SUFFIX = ".working"
+
+READINESS_CHECK = f'test -e "${READY_FILE_VARIABLE}{WORKING_SUFFIX}" || exec "$@"'
+"""Runs its arguments only while the agent isn't ready, to print the reason. With an older image, they always decide."""
 
 LIVENESS_CHECK = (
     f"import os, sys, time; path = os.environ['{READY_FILE_VARIABLE}'] + '{HEARTBEAT_SUFFIX}'; "
@@ -66,7 +70,7 @@ DEFAULT_REPAIR = "waiting"
 NO_REPAIR = "none"
 REPAIR_POLICY_VARIABLE = "MESHNET_REPAIR_POLICY"
 WAITING_INTERVAL_SECONDS = 20
-"""A round without a waiting pod costs one request to the API server's cache."""
+"""A round without a waiting pod only looks at the pods that the watch has reported."""
 
 LOCK_DIR = LOCK_DIRECTORIES[0]
 
@@ -277,7 +281,7 @@ def _agent_cluster_rules(cluster: ClusterOptions) -> list[dict[str, Any]]:
     """Return the cluster-wide RBAC rules that the agent needs for --repair and --taint."""
     rules = []
     if cluster.repair_policy:
-        rules.append(_rbac_rule("pods", "list", *(["patch"] if cluster.repair == "label" else [])))
+        rules.append(_rbac_rule("pods", "list", "watch", *(["patch"] if cluster.repair == "label" else [])))
     if cluster.repair == "delete":
         rules.append(_rbac_rule("pods/eviction", "create"))
     if cluster.taint:
@@ -398,11 +402,12 @@ def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
         "securityContext": {"privileged": True, "runAsUser": 0, "readOnlyRootFilesystem": True},
         "livenessProbe": {
             "exec": {"command": ["python3", "-ISc", LIVENESS_CHECK]},
-            "periodSeconds": 30,
+            "periodSeconds": 60,
             "timeoutSeconds": 10,
+            "failureThreshold": 2,
         },
         "readinessProbe": {
-            "exec": {"command": ["meshnet", "cni", "ready", *path_arguments]},
+            "exec": {"command": ["sh", "-c", READINESS_CHECK, "sh", "meshnet", "cni", "ready", *path_arguments]},
             "initialDelaySeconds": 1,
             "periodSeconds": 10,
             "timeoutSeconds": 10,

@@ -9,20 +9,23 @@ the NetworkAttachmentDefinition has no configuration, Multus uses the file on th
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
 from typing import Any
 
 from meshnet.cni.install.conflist import (
     PLUGIN_TYPE,
     Span,
     add_entry,
+    find_entry,
     parse_items,
     parse_members,
     remove_nested_entries,
     wrap_in_list,
 )
-from meshnet.cni.install.networks import Network, list_networks
+from meshnet.cni.install.networks import CONFIG_EXTENSIONS, Network, list_networks
 from meshnet.cni.install.node_files import Step, Write, read_text
 from meshnet.core.model.errors import NotReady
 
@@ -59,6 +62,16 @@ def cluster_network(text: str) -> str:
     return next((name for name in names if isinstance(name, str)), "")
 
 
+def main_file(text: str, directory: str) -> str:
+    """Return the name of the file in ``directory`` from which Multus reads its main network, or ""."""
+    named_directory, file = os.path.split(cluster_network(text))
+    # Multus sees the node's files under a prefix of its own, such as /host.
+    named_directory = re.sub("^/host(root)?/", "/", named_directory)
+    own_names = (directory, os.path.realpath(directory))
+    is_this_directory = bool(named_directory) and any(name.endswith(named_directory) for name in own_names)
+    return file if is_this_directory and file.endswith(CONFIG_EXTENSIONS) else ""
+
+
 def delegates(text: str) -> list[str]:
     """Return the networks that are copied into a configuration of Multus, as JSON."""
     lists = (plugin.get("delegates") for plugin in _multus_plugins(text))
@@ -78,6 +91,9 @@ def main_delegate(text: str) -> str:
 
 def add_to_main_delegate(text: str, entry: dict[str, Any]) -> str:
     """Return the configuration with the entry in its ``main_delegate``, or "" if that can't take one."""
+    with contextlib.suppress(NotReady):
+        if find_entry(main_delegate(text)) == entry:
+            return text
     text = remove_nested_entries(text)
     if (span := _main_delegate_span(text)) is None:
         return ""

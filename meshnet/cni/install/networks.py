@@ -22,7 +22,7 @@ CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 SINGLE_PLUGIN_EXTENSIONS = (".conf", ".json")
 
 COPY_SUFFIX = ".by-meshnet.conflist"
-"""Replaces the extension in meshnet's copy of a network's file. The copy then sorts just before the original."""
+"""Replaces the extension in meshnet's copy of a single-plugin file. The copy sorts just before the original."""
 
 SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or use --networks DIR to search another directory"
 DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
@@ -60,13 +60,18 @@ def list_networks(directory: str) -> list[Network]:
     return [read_network(directory, name) for name in names if not name.endswith(COPY_SUFFIX)]
 
 
-def folder_files(directory: str, file: str, data: dict[str, Any]) -> list[str]:
-    """Return the files, such as NAME/10.conf, whose plugins libcni appends to a list. ``data`` is the list's JSON."""
+def folder_name(file: str, data: dict[str, Any]) -> str:
+    """Return the folder whose plugins libcni appends to a list, or "" if it has none. ``data`` is the list's JSON."""
     name = data.get("name")
     loads_folder = file.endswith(".conflist") and str(data.get("loadOnlyInlinedPlugins")).lower() != "true"
-    if not (loads_folder and isinstance(name, str) and is_valid_name(name)):
-        return []
-    return [f"{name}/{file}" for file in _files_with_extension(f"{directory}/{name}", (".conf",))]
+    return name if loads_folder and isinstance(name, str) and is_valid_name(name) else ""
+
+
+def folder_files(directory: str, file: str, data: dict[str, Any]) -> list[str]:
+    """Return the files in a list's folder, such as NAME/10.conf."""
+    folder = folder_name(file, data)
+    names = _files_with_extension(f"{directory}/{folder}", (".conf",)) if folder else []
+    return [f"{folder}/{name}" for name in names]
 
 
 def _files_with_extension(directory: str, extensions: tuple[str, ...]) -> list[str]:

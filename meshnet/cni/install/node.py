@@ -1,10 +1,11 @@
-"""Helpers for the ``meshnet cni`` commands: load the plugin's configuration and check that it works on this node."""
+"""Helpers for the ``meshnet cni`` commands: load the plugin's configuration, from the user or from this node."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
+from importlib import import_module
 from typing import Any
 
 from meshnet.cni.install import multus
@@ -12,26 +13,18 @@ from meshnet.cni.install.network_files import NetworkFiles
 from meshnet.cni.install.networks import Network, list_networks
 from meshnet.cni.install.node_files import BINARY_NAME, read_text
 from meshnet.cni.install.paths import NodePaths
-from meshnet.cni.install.placement import find_placement, find_pod_network
+from meshnet.cni.install.placement import find_pod_network
 from meshnet.cni.kubernetes import in_cluster_account_dir
 from meshnet.cni.plugin.config import Config, decode_config, parse_config
 from meshnet.cni.plugin.defaults import ISTIO_SETTING_BY_FIELD
 from meshnet.cni.protocol import LATEST_VERSION
-from meshnet.core.kernel.process.run import SBIN, run
-from meshnet.core.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError, describe_error
+from meshnet.core.model.errors import CniError, NotReady, SpecError, ToolError
 from meshnet.core.spec.dialects.load import parse_yaml
-from meshnet.core.spec.jsontext import encode
 from meshnet.core.spec.load import decode_interception, load_data, with_header
 from meshnet.core.spec.nodes import NO_LINE, ListNode, Mapping, Node
 from meshnet.core.spec.tree import parse_tree
 
 NUMBER = re.compile(r"0|[1-9][0-9]*|0x[0-9a-fA-F]+")
-
-STATUS_VERSION = "1.1.0"
-"""The CNI version that introduced STATUS."""
-
-BUNDLED_TOOL_DIRS = {"k3s": ("/var/lib/rancher/k3s/data/current/bin/aux",)}
-"""What a distribution appends to its runtime's PATH, for nodes without iptables or nft of their own."""
 
 
 def parse_entry(text: str, source: str) -> dict[str, Any]:
@@ -164,33 +157,7 @@ def credentials_path(config: Config, root: str) -> str:
     return f"{root}{config.kubeconfig}"
 
 
-def why_not_ready(paths: NodePaths) -> str:
-    """Return the reason why the plugin cannot set up pods on this node, or "" if it can.
-
-    Calls the installed plugin with CNI_COMMAND=STATUS. A chroot makes the plugin use the node's own iptables or nft.
-    """
-    try:
-        config = {**installed_config(paths).raw, "cniVersion": STATUS_VERSION}
-        if outdated := _check_placement(paths):
-            return outdated
-        chroot = ["chroot", paths.root] if paths.root else []
-        argv = [*chroot, f"{paths.bin_dir}/{BINARY_NAME}"]
-        tool_dirs = (os.environ.get("PATH", os.defpath), *SBIN, *BUNDLED_TOOL_DIRS.get(paths.distribution, ()))
-        env = {"CNI_COMMAND": "STATUS", "CNI_PATH": paths.bin_dir, "PATH": ":".join(tool_dirs)}
-        result = run(argv, text=encode(config), env=env, timeout=20)
-    except (MeshnetError, OSError) as error:
-        return describe_error(error)
-    if result.ok:
-        return ""
-    reason = result.out.strip() or result.err.strip() or f"exit code {result.code}"
-    return f"the plugin's STATUS check failed: {reason}"
-
-
-def _check_placement(paths: NodePaths) -> str:
-    """Return a message if a copy of a network is outdated. Raises NotReady if the runtime wouldn't find the plugin."""
-    if paths.multus:
-        return ""
-    find_placement(paths)
-    files = NetworkFiles(paths.mounted_conf_dir)
-    files.refresh_copies()
-    return next((f"{step.path} is outdated: run `meshnet cni install`" for step in files.steps()), "")
+def __getattr__(name: str) -> Any:
+    if name not in ("why_not_ready", "STATUS_VERSION", "BUNDLED_TOOL_DIRS"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("meshnet.cni.install.readiness"), name)  # its new module imports this one

@@ -39,7 +39,7 @@ class Write:
     """A step that changes a file's text from ``before`` to ``after``.
 
     Mode and owner are copied from the file ``permissions_from``; without it, only root can read the file. ``secret``
-    hides the text from previews.
+    hides the text from previews. ``in_folder`` creates the file's directory if necessary.
     """
 
     path: str
@@ -48,6 +48,7 @@ class Write:
     before: str = ""
     permissions_from: str = ""
     secret: bool = False
+    in_folder: bool = False
 
     @property
     def target(self) -> str:
@@ -66,10 +67,11 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """A step that removes a file, a symlink or a directory tree."""
+    """A step that removes a file, a symlink or a directory tree. ``in_folder`` also removes an emptied parent."""
 
     path: str
     description: str
+    in_folder: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,9 @@ def execute_step(step: Step, check_plugin: Callable[[str], None] | None = None) 
             _sync(os.path.dirname(step.target))
         case Remove():
             _remove(step.path, wait_seconds=MAX_PLUGIN_RUN_SECONDS)  # a running plugin may still need these files
+            if step.in_folder:
+                with contextlib.suppress(OSError):  # it holds other programs' plugins
+                    os.rmdir(os.path.dirname(step.path))
         case CopyPlugin():
             _copy_plugin(step, check_plugin)
 
@@ -152,6 +157,24 @@ def version_in_use(directory: str) -> str:
     return version if version.startswith(VERSION_DIR_PREFIX) else ""
 
 
+def file_fingerprint(path: str) -> tuple[int, ...]:
+    """Return a value that changes along with a file's content or mode, or () if the file is inaccessible."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ()
+    return (status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns)
+
+
+def tree_fingerprint(directory: str) -> object:
+    """Return a value that changes along with ``directory_digest``, without reading a file."""
+    fingerprints = {}
+    for parent, subdirectories, files in os.walk(directory):
+        subdirectories[:] = set(subdirectories) - {"__pycache__"}
+        fingerprints |= {f"{parent}/{name}": file_fingerprint(f"{parent}/{name}") for name in files}
+    return fingerprints
+
+
 def directory_digest(directory: str) -> str:
     """Return a 12-digit hex digest of a directory tree: names, contents, symlink targets and executable bits."""
     hasher = hashlib.sha256()
@@ -171,13 +194,12 @@ def directory_digest(directory: str) -> str:
 
 def _write(step: Write) -> None:
     """Replace a file atomically. Raises NotReady if it has changed since the step was planned."""
-    text = read_text(step.path) if os.path.lexists(step.path) else None
-    if text == step.after:
+    if _current_text(step.path) == step.after:
         return  # an earlier step reached the same file through a link
-    if text not in (None, step.before):
-        raise NotReady(f"{step.path} was just modified by another program", "try again")
     path = step.target
     directory = os.path.dirname(path)
+    if step.in_folder:
+        os.makedirs(directory, 0o755, exist_ok=True)
     fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=directory)
     try:
         with open(fd, "wb") as file:
@@ -188,12 +210,21 @@ def _write(step: Write) -> None:
             file.write(step.after.encode())
             file.flush()
             os.fsync(fd)
+        # This comes last, because the provider may have changed or deleted its file during the sync.
+        if _current_text(step.path) != step.before:
+            raise NotReady(f"{step.path} was just modified by another program", "try again")
         os.replace(temp_path, path)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(temp_path)
+            if step.in_folder:
+                os.rmdir(directory)
         raise
     _sync(directory)
+
+
+def _current_text(path: str) -> str:
+    return read_text(path) if os.path.lexists(path) else ""
 
 
 def _copy_plugin(step: CopyPlugin, check_plugin: Callable[[str], None] | None) -> None:

@@ -10,7 +10,10 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, replace
 
+from meshnet.cni.install import multus
 from meshnet.cni.install.conflist import PLUGIN_TYPE
+from meshnet.cni.install.folder_readers import installed_runtimes, multus_reads_folders, runtime_reads_folders
+from meshnet.cni.install.network_files import FolderReaders
 from meshnet.cni.install.networks import Network, choose_target_network, find_network, list_networks
 from meshnet.cni.install.paths import PROFILES, NodePaths, resolve_links, resolve_paths
 from meshnet.cni.install.runtimes import Runtime, read_runtimes
@@ -29,6 +32,7 @@ class Placement:
     skipped: tuple[Network, ...] = ()
     can_add_file: bool = True
     notices: tuple[str, ...] = ()
+    folder_readers: FolderReaders = FolderReaders()
 
 
 def find_paths(
@@ -72,6 +76,7 @@ def find_placement(paths: NodePaths) -> Placement:
             _fix(runtimes, f"pass --networks {others[0].conf_dir} to install the plugin there"),
         )
     placement = _place(paths, readers)
+    placement = replace(placement, folder_readers=_folder_readers(paths, runtimes, placement.network))
     # podman searches all the usual directories.
     if placement.network.owner != "podman":
         for runtime in readers:
@@ -117,6 +122,15 @@ def _place(paths: NodePaths, readers: list[Runtime]) -> Placement:
     defects = {other: _defect(other, runtime, paths.root) for other in skipped for runtime in readers}
     notices = tuple(f"{readers[0].name} skips {other}: {defect}" for other, defect in defects.items() if defect)
     return Placement(network, skipped, can_add_file, notices)
+
+
+def _folder_readers(paths: NodePaths, runtimes: list[Runtime], network: Network) -> FolderReaders:
+    # Without a configuration, a runtime has its default directory.
+    defaults = [Runtime(name) for name in installed_runtimes(paths)]
+    names = [runtime.name for runtime in _readers(runtimes or defaults, paths)]
+    by_runtime = runtime_reads_folders(paths, list(dict.fromkeys(names)))
+    by_multus = multus.is_multus(network) and multus_reads_folders(paths)
+    return FolderReaders(by_runtime, by_multus)
 
 
 def _pod_network(paths: NodePaths, readers: list[Runtime]) -> Network:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Sequence
 
 from meshnet.cni.install.agents import LEADER_FILE
@@ -27,6 +28,11 @@ def own_files(conf_dir: str) -> list[str]:
     """Return the paths of meshnet's files in a directory of networks that aren't networks themselves."""
     names = list_directory(conf_dir)
     return [f"{conf_dir}/{name}" for name in names if name in (KUBECONFIG, LEADER_FILE) or name.startswith(TEMP_PREFIX)]
+
+
+def unfinished_folder_files(conf_dir: str) -> list[str]:
+    """Return the paths of the temporary files that a killed installer has left in the networks' folders."""
+    return glob.glob(f"{glob.escape(conf_dir)}/*/{TEMP_PREFIX}*")
 
 
 def binary_files(bin_dir: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -171,9 +172,13 @@ def _reject_namespace_of_other_container(
 ) -> None:
     """Raise CniError if the plugin has already set up this network namespace for a different container.
 
-    Namespaces are compared by both inode and path, because the kernel reuses inode numbers.
+    Namespaces are compared by both inode and path, because the kernel reuses inode numbers. ADD deletes the record of
+    an earlier namespace with this inode.
     """
     key = (config.network, request.container, request.interface)
     for other in store.others_in_namespace(namespace.device, namespace.inode, exclude=key):
         if other.container != request.container and other.netns == request.netns:
             raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({request.netns}) already belongs to container {other.container}")
+        # CRI-O sends no DEL to a plugin in the network's folder. The kernel soon reuses a dead namespace's inode.
+        if request.verb == "ADD" and other.container != request.container and not os.path.lexists(other.netns):
+            store.delete(other.network, other.container, other.interface)

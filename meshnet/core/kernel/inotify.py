@@ -65,6 +65,12 @@ class Inotify:
                 return True
         return False
 
+    def discard_events(self) -> None:
+        """Empty the queue, for a caller to whom every event matters."""
+        with contextlib.suppress(BlockingIOError):
+            while os.read(self.fd, 1 << 16):
+                pass
+
     def close(self) -> None:
         if self.fd >= 0:
             os.close(self.fd)

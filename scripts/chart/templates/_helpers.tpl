@@ -83,7 +83,7 @@ subjects:
 
 {{- define "meshnet.agentClusterRules" -}}
 {{- with include "meshnet.repair" . }}
-- {apiGroups: [""], resources: [pods], verbs: [list{{ if eq . "label" }}, patch{{ end }}]}
+- {apiGroups: [""], resources: [pods], verbs: [list, watch{{ if eq . "label" }}, patch{{ end }}]}
 {{- if eq . "delete" }}
 - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
 {{- end }}

@@ -81,11 +81,13 @@ spec:
                 - >-
                   import os, sys, time; path = os.environ['MESHNET_READY_FILE'] + '.alive';
                   sys.exit(os.path.exists(path) and time.time() - os.path.getmtime(path) > 180)
-            periodSeconds: 30
+            periodSeconds: 60
             timeoutSeconds: 10
+            failureThreshold: 2
           readinessProbe:
             exec:
-              command: {{ concat (list "meshnet" "cni" "ready") $paths | toJson }}
+              command: {{ concat (list "sh" "-c" `test -e "$MESHNET_READY_FILE.working" || exec "$@"` "sh")
+                (list "meshnet" "cni" "ready") $paths | toJson }}
             initialDelaySeconds: 1
             periodSeconds: 10
             timeoutSeconds: 10

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CONFLIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
+FOLDER_ENTRY = "n/zz-meshnet-cni.conf"
 PLUGIN = """#!/bin/sh\necho '{"supportedVersions": ["0.4.0"]}'\n# """
 
 
@@ -37,8 +38,15 @@ class Node:
         return path
 
     def content(self) -> dict[str, bytes]:
-        """Return the contents of the CNI configuration directory, by file name."""
-        return {path.name: path.read_bytes() for path in self.conf_dir.iterdir()}
+        """Return the contents of the CNI configuration directory, by relative path."""
+        files = (path for path in sorted(self.conf_dir.rglob("*")) if path.is_file())
+        return {str(path.relative_to(self.conf_dir)): path.read_bytes() for path in files}
+
+    def install_runtime(self, *, reads_folders: bool, program: str = "containerd") -> Path:
+        path = self.root / "usr/local/bin" / program
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("disableCheck loadOnlyInlinedPlugins" if reads_folders else "disableCheck")
+        return path
 
     def plugin_types(self, name: str) -> list[str]:
         return [plugin["type"] for plugin in json.loads((self.conf_dir / name).read_text())["plugins"]]

@@ -22,13 +22,18 @@ from tests import conformance
 
 SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
 ENTRY = {"type": "meshnet-cni", "interception": {}}
-LIST_FILES = ("10-calico.conflist", "calico.conflist", "list.conflist", "nover_calico.conflist")
+LIST_FILES = (
+    "10-calico.conflist",
+    "calico.conflist",
+    "list.conflist",
+    "list-with-istio.conflist",
+    "nover_calico.conflist",
+)
 SINGLE_PLUGIN_FILES = ("10-flannel.conf", "bridge.conf", "minikube_cni.conf")
 ERROR_BY_FILE = {
     "bad_minikube_cni.conf": 'must have a "type" string',
     "invalid-arr.conflist": "not a JSON object",
     "invalid-map.conflist": '"plugins" key is missing',
-    "list-with-istio.conflist": "istio-cni conflicts with meshnet-cni",
     "non_json.conf": "not a JSON object",
     "noname_calico.conflist": '"name" of the network is missing or invalid',
     "noplugins_calico.conflist": '"plugins" key is missing',
@@ -183,7 +188,6 @@ def test_the_entry_follows_the_files_layout_and_brings_a_version(start, separato
     [
         (add_entry, {"plugins": []}, "at least one plugin"),
         (add_entry, {"plugins": [{"type": "a"}, {}]}, "entry 2 of"),
-        (add_entry, {"plugins": [{"type": "a"}, {"type": "istio-cni"}]}, "conflicts"),
         (wrap_in_list, {"type": 1}, '"type" string'),
         (wrap_in_list, {"type": "istio-cni"}, "does not create"),
         (wrap_in_list, {"type": "a", "cniVersion": "9"}, "not supported"),

@@ -106,8 +106,8 @@ def test_watches_that_end_early_back_off_until_one_lasts(monkeypatch, ending):
             raise KeyboardInterrupt
 
     patch_time(monkeypatch, "sleep", sleep)
-    patch_time(monkeypatch, "monotonic", lambda: 600 * (len(api.lists) < 2))  # the tenth watch lasts
+    patch_time(monkeypatch, "monotonic", lambda: 200 * (len(api.lists) < 2))  # the tenth watch lasts
     with pytest.raises(KeyboardInterrupt):
         watch._watch_forever()
-    for pause, least in zip(pauses, (0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30, 30, 30, 0.8), strict=True):
+    for pause, least in zip(pauses, (5, 10, 20, 30, 30, 30, 30, 30, 30, 5, 10), strict=True):
         assert least <= pause <= 2 * least

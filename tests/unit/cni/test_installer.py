@@ -17,7 +17,7 @@ from meshnet.core.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
 from tests.clock import patch_time
 from tests.prerequisites import ROOT, available
-from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
+from tests.unit.cni.nodes import CONFLIST, FOLDER_ENTRY, PLUGIN, Node
 
 SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
 SINGLE_PLUGIN_CONF = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
@@ -42,7 +42,7 @@ def test_uninstall_restores_every_sample_file(node: Node, name: str) -> None:
         return
     assert not node.installer.install().entry_steps
     assert not node.installer.install().entry_steps
-    list_name = min(node.content())
+    list_name = min(node.conf_dir.glob("*.conf*")).name
     assert node.plugin_types(list_name).count("meshnet-cni") == 1
     assert node.plugin_types(list_name)[-1] == "meshnet-cni"
     node.installer.uninstall()
@@ -140,7 +140,7 @@ def test_an_upgrade_can_be_killed_after_any_step(node, step_count):
 
 def test_generated_list_with_a_foreign_plugin_is_kept(node: Node) -> None:
     convert_as_0_5_0(node, '{"type": "other"},\n')
-    assert not node.installer.install().changed
+    assert [step.path for step in node.installer.install().steps] == [str(node.conf_dir / FOLDER_ENTRY)]
     node.installer.uninstall()
     assert sorted(os.listdir(node.conf_dir)) == ["10-a.conflist"]
     assert node.plugin_types("10-a.conflist") == ["bridge", "other"]
@@ -174,7 +174,7 @@ def test_binary_is_installed_first_and_removed_last(tmp_path: Path) -> None:
     node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
     node.put("10-a.conflist", CONFLIST)
     node.installer.install()
-    copied, added = node.logged
+    copied, _, added = node.logged
     assert copied.startswith("copy meshnet-cni") and added.startswith("add meshnet-cni to network n in ")
     node.logged.clear()
     node.installer.uninstall()
@@ -263,13 +263,14 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
     plan = node.installer.plan()
     assert [step.path for step in (*plan.support_steps, *plan.entry_steps)] == [
         str(node.bin_dir),
+        str(node.conf_dir / FOLDER_ENTRY),
         str(node.conf_dir / "10-a.conflist"),
     ]
     assert (node.bin_dir.exists(), node.content()) == (False, {"10-a.conflist": CONFLIST.encode()})
     node.installer.install()
     before = node.content()
     plan = node.installer.plan_removal()
-    assert len(plan.support_steps) == 2 and len(plan.entry_steps) == 1
+    assert len(plan.support_steps) == 3 and len(plan.entry_steps) == 2
     assert node.content() == before
 
 
@@ -407,7 +408,7 @@ def test_a_copy_goes_when_another_network_replaces_its_original(node):
     original.unlink()
     node.put("20-b.conflist", CONFLIST)
     node.installer.install()
-    assert list(node.content()) == ["20-b.conflist"]
+    assert list(node.content()) == [".meshnet-agent", "20-b.conflist", FOLDER_ENTRY]
 
 
 def test_an_agents_whole_life_leaves_no_file_open(tmp_path):

@@ -64,13 +64,13 @@ BASE_PERMISSIONS = {"create serviceaccounts/token", "list daemonsets", "watch da
 @pytest.mark.parametrize(
     ("options", "extra"),
     [
-        ({}, {"list pods"}),
+        ({}, {"list pods", "watch pods"}),
         ({"repair": "none"}, set()),
-        ({"repair": "report"}, {"list pods"}),
-        ({"repair": "apply"}, {"list pods"}),
-        ({"repair": "label"}, {"list pods", "patch pods"}),
-        ({"repair": "delete"}, {"list pods", "create pods/eviction"}),
-        ({"taint": "a/b"}, {"list pods", "get nodes", "patch nodes"}),
+        ({"repair": "report"}, {"list pods", "watch pods"}),
+        ({"repair": "apply"}, {"list pods", "watch pods"}),
+        ({"repair": "label"}, {"list pods", "watch pods", "patch pods"}),
+        ({"repair": "delete"}, {"list pods", "watch pods", "create pods/eviction"}),
+        ({"taint": "a/b"}, {"list pods", "watch pods", "get nodes", "patch nodes"}),
     ],
 )
 def test_agent_permissions_follow_its_options(options: dict[str, str], extra: set[str]) -> None:

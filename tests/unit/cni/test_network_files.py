@@ -71,7 +71,7 @@ class Directory:
         (FOLDER, f"pods/{FOLDER_FILE}"),
         ({"00.conf": MULTUS | {"delegates": [LIST]}}, "00.conf"),
         ({"00.conf": MULTUS | {"delegates": [BRIDGE]}}, "00.conf"),
-        ({"00.conf": multus_reading("10.conflist"), "10.conflist": LIST}, "10.conflist"),
+        ({"00.conf": multus_reading("10.conflist"), "10.conflist": LIST}, f"10.conflist pods/{FOLDER_FILE}"),
         ({"00.conf": multus_reading("10.conf"), "10.conf": BRIDGE, "10.by.conf": BRIDGE}, "10.by-meshnet.conflist"),
         ({"00.conf": multus_reading("elsewhere/10.conflist"), "10.conflist": LIST}, "00.by-meshnet.conflist"),
     ],
@@ -79,21 +79,17 @@ class Directory:
 def test_where_the_entry_goes(tmp_path, files, place):
     directory = Directory(tmp_path, files)
     assert directory.entry() is None
-    assert directory.install() == [place]
+    assert directory.install() == place.split()
     assert directory.entry().items() > ENTRY.items()
     directory.edit(NetworkFiles.remove_entries)
     assert directory.content() == files
 
 
-@pytest.mark.parametrize(
-    ("before", "change"),
-    [(FOLDER, {"10.conflist": LIST}), ({"00.conf": MULTUS}, {"00.conf": MULTUS | {"delegates": [LIST]}})],
-)
-def test_the_entry_leaves_its_old_place_for_a_better_one(tmp_path, before, change):
-    directory = Directory(tmp_path, before)
+def test_the_entry_leaves_the_copy_of_multus_s_file_for_its_delegate(tmp_path):
+    directory = Directory(tmp_path, {"00.conf": MULTUS})
     directory.install()
-    directory.put(change)
-    assert directory.install() == list(change)
+    directory.put({"00.conf": MULTUS | {"delegates": [LIST]}})
+    assert directory.install() == ["00.conf"]
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.install.node import credentials_path, installed_config, parse_entry, parse_spec_fields, why_not_ready
+from meshnet.cni.install.node import credentials_path, installed_config, parse_entry, parse_spec_fields
 from meshnet.cni.install.paths import PROFILES, NodePaths, resolve_paths
+from meshnet.cni.install.readiness import why_not_ready
 from meshnet.cni.kubernetes import Credentials, load_credentials
 from meshnet.core.kernel.process.run import CommandResult
 from meshnet.core.model.errors import CniError, MissingToolError, SpecError, ToolError
@@ -95,7 +96,8 @@ def test_installed_config_fails_without_a_valid_network(node: Node, text: str | 
 
 
 def test_invalid_installed_entry_is_reported(node: Node) -> None:
-    text = json.dumps({"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "meshnet-cni", "logLevel": "loud"}]})
+    plugins = [{"type": "bridge"}, {"type": "meshnet-cni", "logLevel": "loud"}]
+    text = json.dumps({"cniVersion": "1.0.0", "name": "n", "plugins": plugins})
     node.put("10-a.conflist", text)
     with pytest.raises(CniError, match="logLevel"):
         config(node)
@@ -135,7 +137,7 @@ class Plugin:
 @pytest.fixture
 def plugin(monkeypatch: pytest.MonkeyPatch) -> Plugin:
     fake = Plugin()
-    monkeypatch.setattr("meshnet.cni.install.node.run", fake)
+    monkeypatch.setattr("meshnet.cni.install.readiness.run", fake)
     return fake
 
 
@@ -186,7 +188,9 @@ def test_status_finds_the_tools_that_k3s_bundles(tmp_path, monkeypatch):
     node.put("10-a.conflist", CONFLIST)
     node.installer.install()
     node.conf_dir.rename(paths.mounted_conf_dir)
-    monkeypatch.setattr("meshnet.cni.install.node.run", lambda *_, env, **__: CommandResult((), 1, env["PATH"], ""))
+    monkeypatch.setattr(
+        "meshnet.cni.install.readiness.run", lambda *_, env, **__: CommandResult((), 1, env["PATH"], "")
+    )
     assert why_not_ready(paths).endswith(":/sbin:/var/lib/rancher/k3s/data/current/bin/aux")
 
 

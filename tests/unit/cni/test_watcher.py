@@ -5,18 +5,19 @@ import json
 import os
 import subprocess
 import sys
-from itertools import pairwise
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.agent import watcher
-from meshnet.cni.agent.watcher import TaintRemover, Watcher
+from meshnet.cni.agent import health, watcher
+from meshnet.cni.agent.backoff import Backoff
+from meshnet.cni.agent.watcher import RETRY_SECONDS, TaintRemover, Watcher
 from meshnet.cni.install.installer import DesiredState, InstallPlan
 from meshnet.cni.install.manifests import ClusterOptions, install_manifests
 from meshnet.core.model.errors import NotReady, ToolError
-from tests.unit.cni.nodes import CONFLIST, Node
+from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -35,29 +36,6 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
-
-
-def test_removed_entry_is_restored_with_backoff(node: Node) -> None:
-    clock, logged = Clock(), []
-    path = node.put("10-a.conflist", CONFLIST)
-    watcher = Watcher(node.installer, logged.append, lambda _: False, clock)
-    assert watcher.poll()
-    writes = []
-    for _ in range(600):
-        if node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]:
-            path.write_text(CONFLIST + " " * len(writes))
-        clock.now += 1
-        if watcher.poll():
-            writes.append(clock.now)
-    pauses = [later - earlier for earlier, later in pairwise(writes)]
-    assert pauses[-1] >= 60
-    assert len(writes) < 20
-    assert pauses == sorted(pauses)
-    clock.now += 1000
-    assert watcher.poll()
-    path.write_text(CONFLIST)
-    clock.now += 1
-    assert watcher.poll()
 
 
 def test_incomplete_file_is_awaited_and_logged_once(node: Node) -> None:
@@ -96,16 +74,17 @@ def test_rewrite_right_after_an_install_is_detected(node: Node, monkeypatch: pyt
     assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
 
 
-def test_run_polls_until_stopped(node: Node) -> None:
+def test_a_settled_node_is_polled_rarely(node: Node) -> None:
     node.put("10-a.conflist", CONFLIST)
-    pauses: list[float] = []
+    clock, pauses = Clock(), []
 
     def wait(seconds: float) -> bool:
         pauses.append(seconds)
-        return len(pauses) < 3
+        clock.now += seconds
+        return len(pauses) < 4
 
-    Watcher(node.installer, node.logged.append, wait).run()
-    assert pauses == [1.0] * 3
+    Watcher(node.installer, node.logged.append, wait, clock).run()
+    assert pauses == [1, 1, watcher.IDLE_SECONDS, watcher.IDLE_SECONDS]
 
 
 def test_unchanged_files_are_not_read_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,15 +104,18 @@ def test_only_new_problems_are_logged(node: Node, monkeypatch: pytest.MonkeyPatc
         raise NotReady(next(reasons))
 
     monkeypatch.setattr(node.installer, "install", failing_install)
-    watcher = Watcher(node.installer, logged.append, lambda _: False, Clock())
+    clock = Clock()
+    watcher = Watcher(node.installer, logged.append, lambda _: False, clock)
     for _ in range(4):
         assert not watcher.poll()
+        clock.now += RETRY_SECONDS
     assert logged == ["waiting: a", "waiting: b", "waiting: a"]
 
 
 def test_file_system_error_is_retried(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put("10-a.conflist", CONFLIST)
-    watcher = Watcher(node.installer, node.logged.append, lambda _: False, Clock())
+    clock = Clock()
+    watcher = Watcher(node.installer, node.logged.append, lambda _: False, clock)
 
     def failing_install(*, allow_partial: bool) -> InstallPlan:
         raise ToolError("no space left")
@@ -141,6 +123,7 @@ def test_file_system_error_is_retried(node: Node, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(node.installer, "install", failing_install)
     assert not watcher.poll()
     monkeypatch.undo()
+    clock.now += RETRY_SECONDS
     assert watcher.poll()
     assert node.plugin_types("10-a.conflist")[-1] == "meshnet-cni"
 
@@ -169,7 +152,8 @@ class TaintedNode(Node):
     """A node that is ready but still has its start-up taint."""
 
     def __init__(self, directory: Path, api: FakeApi) -> None:
-        super().__init__(directory, entry={"kubernetes": {"kubeconfig": "/kubeconfig"}})
+        self.entry = {"kubernetes": {"kubeconfig": "/kubeconfig"}}
+        super().__init__(directory, entry=self.entry)
         self.put("10-a.conflist", CONFLIST)
         api.nodes["here"] = {"metadata": {"resourceVersion": "7"}, "spec": {"taints": [{"key": "wait"}, {"key": "x"}]}}
         api.kubeconfig(self.root)
@@ -180,54 +164,45 @@ class TaintedNode(Node):
 
 @pytest.fixture
 def tainted(tmp_path: Path, api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> TaintedNode:
-    monkeypatch.setattr(watcher, "why_not_ready", lambda _: "")
+    monkeypatch.setattr(watcher, "Backoff", lambda: Backoff(first_seconds=0))
     return TaintedNode(tmp_path, api)
 
 
 def test_taint_is_removed_once(tainted: TaintedNode, api: FakeApi) -> None:
     for _ in range(3):
-        tainted.taint.remove_if_ready()
+        tainted.taint.remove()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
     assert tainted.logged == ["removed taint wait from node here"]
     assert len(api.requests) == 2
 
 
-def test_a_taint_stays_until_the_node_is_ready(
-    tainted: TaintedNode, api: FakeApi, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watcher, "why_not_ready", lambda _: "not yet")
-    tainted.taint.remove_if_ready()
-    assert api.requests == []
-
-
-def test_no_taint_means_no_readiness_check(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watcher, "why_not_ready", lambda _: pytest.fail("asked"))
-    TaintRemover("", "", node.paths, node.logged.append).remove_if_ready()
+@pytest.mark.parametrize(("problem", "taints"), [("no table nat", ["wait", "x"]), ("", ["x"])])
+def test_a_taint_stays_until_the_plugin_works(tainted, api, monkeypatch, problem, taints):
+    trials = []
+    monkeypatch.setattr(health, "try_plugin", lambda *_, **__: trials.append(problem) or problem)
+    run_agent(tainted, watcher.AgentOptions(taint="wait", node="here"), lambda _: trials, tainted.entry)
+    assert [taint["key"] for taint in api.nodes["here"]["spec"]["taints"]] == taints
 
 
 def test_taint_removal_survives_a_missing_entry(tainted: TaintedNode, api: FakeApi) -> None:
-    tainted.put("10-a.conflist", CONFLIST)
+    tainted.installer.uninstall()
+    (tainted.bin_dir / "meshnet-cni").write_text(PLUGIN)
+    (tainted.bin_dir / "meshnet-cni").chmod(0o755)
+    tainted.logged.clear()
     for _ in range(3):
-        tainted.taint.remove_if_ready()
+        tainted.taint.remove()
     assert len(tainted.logged) == 1 and "cannot remove taint" in tainted.logged[0]
     tainted.installer.install()
-    tainted.taint.remove_if_ready()
+    tainted.taint.remove()
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
 
 
 def test_api_error_is_logged_once_and_retried(tainted: TaintedNode, api: FakeApi) -> None:
     api.error_statuses = [403, 403]
     for _ in range(3):
-        tainted.taint.remove_if_ready()
+        tainted.taint.remove()
     assert len(tainted.logged) == 2
     assert api.nodes["here"]["spec"]["taints"] == [{"key": "x"}]
-
-
-def test_the_log_names_cilium_s_setting(node: Node) -> None:
-    logged = []
-    node.put("05-cilium.conflist", CONFLIST.replace("bridge", "cilium-cni"))
-    Watcher(node.installer, logged.append, lambda _: False, Clock()).poll()
-    assert logged == ["Cilium keeps removing meshnet-cni from this network unless cni.exclusive is false"]
 
 
 def test_a_new_cluster_ca_reaches_the_plugin_without_a_new_token(tmp_path, monkeypatch):
@@ -244,9 +219,9 @@ def test_a_new_cluster_ca_reaches_the_plugin_without_a_new_token(tmp_path, monke
         assert base64.b64decode(cluster["cluster"]["certificate-authority-data"]).decode() == authority
 
 
-def run_agent(node, options, wait):
-    """Run the agent, which calls ``wait`` after each poll, and stops when that returns true."""
-    watcher.watch(DesiredState(node.paths, {"interception": {}}), options, print, SimpleNamespace(wait=wait))
+def run_agent(node, options, wait, entry=None):
+    """Run the agent, which calls ``wait`` after each round of its tasks, and stops when that returns true."""
+    watcher.watch(DesiredState(node.paths, entry or {"interception": {}}), options, print, SimpleNamespace(wait=wait))
 
 
 def test_the_liveness_probe_fails_only_while_the_loop_is_stalled(node, tmp_path):
@@ -270,14 +245,73 @@ def test_the_liveness_probe_fails_only_while_the_loop_is_stalled(node, tmp_path)
 
 
 def test_a_refused_taint_removal_backs_off(tainted, api, monkeypatch):
-    clock, backoff = Clock(), watcher.Backoff
-    monkeypatch.setattr(watcher, "Backoff", lambda: backoff(clock=clock))
-    monkeypatch.setattr(watcher.Watcher, "poll", lambda _: True)
+    clock = Clock()
+    monkeypatch.setattr(watcher, "Backoff", lambda: Backoff(clock=clock))
+    remover = TaintRemover("wait", "here", tainted.paths, print)
     api.error_statuses = [403] * 100
-
-    def wait(seconds):
-        clock.now += seconds
-        return clock.now > 1060
-
-    run_agent(tainted, watcher.AgentOptions(taint="wait", node="here"), wait)
+    for _ in range(60):
+        remover.remove()
+        clock.now += 1
     assert 5 <= len(api.requests) <= 7
+
+
+def test_a_thread_that_no_longer_polls_is_stalled(node):
+    clock = Clock()
+    agent = Watcher(node.installer, print, lambda _: False, clock)
+    agent.poll()
+    clock.now += watcher.IDLE_SECONDS
+    assert not agent.is_stalled()
+    clock.now += watcher.STALL_SECONDS
+    assert agent.is_stalled()
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_an_event_restores_the_entry_without_any_poll(node, monkeypatch, in_place):
+    monkeypatch.setattr(watcher, "POLL_SECONDS", 3600)
+    monkeypatch.setattr(watcher, "IDLE_SECONDS", 3600)
+
+    def restart_provider(_):
+        for _ in range(3):
+            node.put("10-a.conflist" if in_place else "new", CONFLIST).replace(node.conf_dir / "10-a.conflist")
+            wait_until(lambda: b"meshnet-cni" in (node.conf_dir / "10-a.conflist").read_bytes())
+        return True
+
+    run_agent(node, watcher.AgentOptions(), restart_provider)
+    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
+
+
+def test_the_readiness_probe_starts_meshnet_only_while_the_agent_is_not_ready(tmp_path):
+    container, _ = install_manifests(ClusterOptions("a"))[-1]["spec"]["template"]["spec"]["containers"]
+    (tmp_path / "meshnet").write_text('#!/bin/sh\necho "$1 $2"; exit 1')
+    (tmp_path / "meshnet").chmod(0o755)
+    files = health.ProbeFiles(str(tmp_path / "ready"))
+    environment = {"MESHNET_READY_FILE": str(tmp_path / "ready"), "PATH": f"{tmp_path}:{os.defpath}"}
+    for is_ready, expected in ((True, (0, b"")), (False, (1, b"cni ready\n"))):
+        files.report_ready(is_ready)
+        argv = container["readinessProbe"]["exec"]["command"]
+        result = subprocess.run(argv, env=environment, capture_output=True, timeout=60, check=False)
+        assert (result.returncode, result.stdout) == expected
+
+
+@pytest.mark.parametrize("change", ["remove a tool", "break a link's target", "replace the plugin", "wait"])
+def test_the_plugin_is_tried_again_only_for_a_reason(node, monkeypatch, change):
+    tools = node.root / "usr/sbin"
+    tools.mkdir(parents=True)
+    (tools / "nft").touch()
+    (tools / "multi").touch()
+    (tools / "iptables-restore").symlink_to("/usr/sbin/multi")
+    clock, answers = Clock(), ["", "broken"]
+    monkeypatch.setattr(health, "try_plugin", lambda *_, **__: answers.pop(0))
+    plugin = health.PluginHealth(node.paths, node.logged.append, clock)
+    assert plugin.is_working() and plugin.is_working()
+    match change:
+        case "remove a tool":
+            (tools / "nft").unlink()
+        case "break a link's target":
+            (tools / "multi").write_text("garbage")
+        case "replace the plugin":
+            (node.bin_dir / "meshnet-cni").write_text("")
+        case "wait":
+            clock.now += health.TRIAL_SECONDS
+    assert not plugin.is_working()
+    assert node.logged == ["not ready: broken"]

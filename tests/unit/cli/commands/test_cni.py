@@ -15,7 +15,8 @@ from meshnet.cni.kubernetes import Credentials
 from tests.clock import patch_time
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
 from tests.unit.cli.invocation import parse_json
-from tests.unit.cni.nodes import CONFLIST, Node
+from tests.unit.cni.nodes import CONFLIST, FOLDER_ENTRY, Node
+from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -67,8 +68,10 @@ def test_json_output(on_node: Any, node: Node) -> None:
     for args, dry_run, changed in ((("-n",), True, True), ((), False, True), ((), False, False)):
         result = parse_json(on_node("install", "-o", "json", *args)[1])
         assert (result["dry_run"], result["changed"]) == (dry_run, changed)
-        assert [step["path"] for step in result["steps"]] == ([str(path)] if changed else [])
-    assert len(parse_json(on_node("uninstall", "-o", "json")[1])["steps"]) == 2
+        assert [step["path"] for step in result["steps"]] == (
+            [str(node.conf_dir / FOLDER_ENTRY), str(path)] if changed else []
+        )
+    assert len(parse_json(on_node("uninstall", "-o", "json")[1])["steps"]) == 4
 
 
 def test_podman_network_is_changed_only_if_named(on_node: Any, node: Node) -> None:
@@ -133,13 +136,13 @@ def test_watch_installs_until_a_signal(
 ) -> None:
     node.put("10-a.conflist", CONFLIST)
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), stop_signal))
+    monkeypatch.setattr(watcher.MountCheck, "require_writable", lambda _: os.kill(os.getpid(), stop_signal))
     try:
         assert on_node("watch")[0] == 0
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    assert node.plugin_types("10-a.by-meshnet.conflist") == ["bridge", "meshnet-cni"]
+    assert node.plugin_types("10-a.conflist") == ["bridge", "meshnet-cni"]
 
 
 class FakePluginAccount:
@@ -162,6 +165,7 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
 
     def stop_agent(_: object) -> None:
         nonlocal is_stopping
+        wait_until(lambda: "meshnet-cni" in node.plugin_types("10-a.conflist"))
         is_stopping = True
         os.kill(os.getpid(), signal.SIGTERM)
 
@@ -169,7 +173,7 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
     monkeypatch.setattr(watcher, "PluginAccount", FakePluginAccount)
     monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
     monkeypatch.setattr(watcher.DaemonSetWatch, "is_deleted", lambda *_: is_stopping and deleted)
-    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", stop_agent)
+    monkeypatch.setattr(watcher.MountCheck, "require_writable", stop_agent)
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "a/b")[0] == 0
@@ -193,7 +197,7 @@ def test_plugin_uses_a_separate_service_account(
     monkeypatch.setattr(watcher, "in_cluster_account_dir", lambda: Credentials(api.url, token=TOKEN))
     monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
     monkeypatch.setattr("meshnet.cni.agent.plugin_account.SERVICE_ACCOUNT_DIR", str(tmp_path))
-    monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    monkeypatch.setattr(watcher.MountCheck, "require_writable", lambda _: os.kill(os.getpid(), signal.SIGTERM))
     before = signal.getsignal(signal.SIGTERM)
     try:
         assert on_node("watch", "--daemon-set", "kube-system/meshnet-cni")[0] == 0
@@ -218,9 +222,14 @@ def test_remove_taint_requires_node(on_node: Any) -> None:
     assert "--node" in err
 
 
-def test_ready(on_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnet.cli.commands.cni.why_not_ready", lambda _: "")
-    assert on_node("ready")[:2] == (0, "ready\n")
+@pytest.mark.parametrize(("reads_folders", "way"), [(True, "the network's folder"), (False, "the provider's own list")])
+def test_ready(on_node, node, monkeypatch, reads_folders, way):
+    node.put("10-a.conflist", CONFLIST)
+    node.install_runtime(reads_folders=reads_folders)
+    on_node("install")
+    monkeypatch.setattr("meshnet.cni.install.readiness.try_plugin", lambda _: "")
+    code, out, err = on_node("ready")
+    assert (code, out) == (0, "ready\n") and f"the entry is in {way}" in err
     monkeypatch.setattr("meshnet.cli.commands.cni.why_not_ready", lambda _: "no table nat")
     code, out, err = on_node("ready")
     assert (code, out, err) == (1, "", "meshnet: no table nat\n")

@@ -47,7 +47,7 @@ class FakeRepair:
         self.reports: list[PodReport] = [PodReport("shop", "a", "captured")]
         self.error: CniError | None = None
 
-    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictor: Any) -> list[PodReport]:
+    def __call__(self, api: Any, config: Any, node: str, policy: str, root: str, evictor: Any, *_) -> list[PodReport]:
         self.calls.append((api._credentials, config.network, node, policy, evictor))
         if self.error is not None:
             raise self.error
