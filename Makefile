@@ -83,7 +83,7 @@ test-cluster: setup-cluster
 	$(PYTHON) -m pip install --quiet "ruamel.yaml>=0.18"  # for the inject of 0.2.0
 	$(PYTHON) tests/systems/cluster_run.py $(CLUSTER)
 
-# The main checks of the plugin and inject with Calico, Flannel or CRI-O, which you supply; NETWORKS=--help says how.
+# The main checks of the plugin and inject with Calico, Cilium, Flannel, CRI-O or Multus, which you supply; see NETWORKS=--help.
 test-networks: setup-cluster
 	$(PYTHON) tests/systems/networks_run.py $(NETWORKS)
 

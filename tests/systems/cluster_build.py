@@ -79,6 +79,24 @@ def build_root(root: Path) -> None:
     unpack_next_packages(root, root / "opt/next")
 
 
+def add_node_packages(*packages: str) -> None:
+    """Install further packages in the machines' file system, unless it has their programs. No cluster may be up."""
+    root = CACHE / "root"
+    if all(shutil.which(package, path=f"{root}/usr/bin:{root}/usr/sbin") for package in packages):
+        return
+    print_progress(f"install {' and '.join(packages)} on the nodes")
+    shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
+    settings = subprocess.run(["apt-config", "dump", "Acquire"], capture_output=True, text=True, check=True).stdout
+    proxies = [line for line in settings.splitlines() if "::Proxy" in line]
+    (root / "etc/apt/apt.conf.d/90host").write_text("\n".join(proxies) + "\n")
+    (root / "var/cache/apt/archives/partial").mkdir(parents=True, exist_ok=True)
+    try:
+        run("chroot", root, "apt-get", "update")
+        run("chroot", root, "apt-get", "install", "-y", "--no-install-recommends", *packages)
+    finally:
+        (root / "etc/resolv.conf").write_text("")
+
+
 def unpack_next_packages(root: Path, target: Path) -> None:
     """Download NEXT_PACKAGES with lists of their own, which ``root`` has the keys for, and unpack them."""
     print_progress(f"download containerd 2 from {NEXT_DEBIAN}")

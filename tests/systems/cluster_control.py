@@ -33,6 +33,7 @@ POD_CIDRS = {"node1": ("10.244.1.0/24", "fd44:0:0:1::/64"), "node2": ("10.244.2.
 CONTROL_ADDRESS = "10.77.0.1"
 CONTROL_IPV6 = "fd77::1"
 PROXY_MODES = ("iptables", "nftables")
+NO_PROXY_MODE = "none"
 MACHINES = str(FILES / "machines.sh")
 TIMEOUT_SECONDS = 300
 
@@ -43,6 +44,7 @@ class Setup:
 
     network: str = "bridge"
     runtimes: tuple[str, str] = ("containerd", "containerd2")
+    has_kube_proxy: bool = True
 
 
 class ApiRequestError(Exception):
@@ -94,6 +96,10 @@ class Cluster:
 
     def network(self) -> str:
         return (CACHE / "run/network").read_text().strip()
+
+    def reads_folders(self, node: str) -> bool:
+        """Return whether the node's runtime reads a network's folder of plugins. Only containerd 1.7 doesn't."""
+        return (CACHE / "run" / node / "upper/etc/runtime").read_text().strip() != "containerd"
 
     def reboot(self, node: str) -> None:
         """Cut a node's power and start it again. It keeps its disk, and loses /run, its rules and its processes."""

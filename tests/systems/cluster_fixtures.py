@@ -4,6 +4,7 @@ import pytest
 from cluster_build import ENVOY, MESHNET, build_envoy_image
 from cluster_control import NODES, PROXY_MODES, TIMEOUT_SECONDS, Cluster, exclusive, wait_until
 from cluster_images import SERVERS, build_servers
+from cluster_networks import PROVIDERS
 from cluster_workloads import Workloads
 
 CONF_DIR, BIN_DIR = "/etc/cni/net.d", "/opt/cni/bin"
@@ -41,13 +42,45 @@ class Plugin:
         """Return the agents that have a node. A new pod appears before the scheduler has given it one."""
         return [agent for agent in self.cluster.api("GET", AGENTS)["items"] if "nodeName" in agent["spec"]]
 
+    def agent(self, node):
+        """Return the newest agent of a node."""
+        agents = [agent for agent in self.agents() if agent["spec"]["nodeName"] == node]
+        return max(agents, key=lambda agent: agent["metadata"]["creationTimestamp"], default=None)
+
+    def is_ready(self, node):
+        return any(
+            one["type"] == "Ready" and one["status"] == "True" for one in self.agent(node)["status"]["conditions"]
+        )
+
+    def readiness(self, node):
+        """Return all that `meshnet cni ready` prints in a node's agent."""
+        agent = wait_until(lambda: self.agent(node), f"{node} has no agent")
+        command = (
+            "exec",
+            agent["metadata"]["name"],
+            "-c",
+            "installer",
+            "--",
+            "meshnet",
+            "cni",
+            "ready",
+            "--root=/host",
+        )
+        result = self.cluster.client("kubectl", "-n", "kube-system", *command, check=False)
+        return result.stdout + result.stderr
+
+    def log(self, node):
+        return self.cluster.kubectl(
+            "-n", "kube-system", "logs", self.agent(node)["metadata"]["name"], "-c", "installer"
+        )
+
     def leftovers(self, directories=(CONF_DIR, BIN_DIR)):
         """Return the plugin's files on the nodes, and any configurations that refer to it."""
         return [
             f"{node}:{directory}/{path.name}"
             for node in NODES
             for directory in directories
-            for path in self.cluster.file(node, directory).iterdir()
+            for path in self.cluster.file(node, directory).glob("**/*" if directory == CONF_DIR else "*")
             if "meshnet" in path.name or (path.suffix == ".conflist" and "meshnet-cni" in path.read_text())
         ]
 
@@ -102,6 +135,11 @@ def workloads(cluster, namespace):
 def proxy(request):
     """The options of inject for each proxy."""
     return ("--envoy", request.getfixturevalue("envoy_image")) if request.param == "envoy" else ()
+
+
+@pytest.fixture
+def provider(cluster):
+    return PROVIDERS[cluster.network()](cluster)
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cluster_build import BASE, BUILD, CACHE, CHECKOUT, archive_path, build_image, run, save
 
-RELEASE_COMMITS = {"0.2.0": "73ad2fac", "0.8.0": "e94b694a"}
+RELEASE_COMMITS = {"0.2.0": "73ad2fac", "0.8.0": "e94b694a", "0.9.0": "cc806221"}
 SERVERS = "localhost/servers:1"
 
 

@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(autouse=True)
 def _services_work(request, cluster):
     """Services are down while kube-proxy changes its mode, so that waits for the other lanes' checks."""
-    mode = mode_of(request.node)
+    mode = mode_of(request.node) if cluster.proxy_mode() in PROXY_MODES else None
     with (CACHE / "run/gate.lock").open("w") as gate, (CACHE / "run/proxy.lock").open("w") as lock:
         fcntl.flock(gate, fcntl.LOCK_EX)  # no check starts while one waits for the others
         if mode not in (None, cluster.proxy_mode()):

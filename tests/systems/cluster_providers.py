@@ -25,6 +25,7 @@ class Provider:
     file = "10-net.conflist"
     namespace = "kube-system"
     daemon_set = "provider"
+    rewrites_file = True
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -159,9 +160,6 @@ class Calico(Provider):
         mounted = {mount["name"] for mount in installer["volumeMounts"]}
         volumes = [volume for volume in pod["volumes"] if volume["name"] in mounted]
         return self.installer_daemon_set(installer, volumes, serviceAccountName=pod["serviceAccountName"])
-
-
-PROVIDERS = {"bridge": Provider, "flannel": Flannel, "calico": Calico}
 
 
 def read_manifests(path: Path) -> list[Manifest]:

@@ -26,13 +26,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cluster_build import FILES, MESHNET, PAUSE, build_machines, build_meshnet_image, print_progress
-from cluster_control import MACHINES, PROXY_MODES, TIMEOUT_SECONDS, Cluster, Setup
+from cluster_control import MACHINES, NO_PROXY_MODE, PROXY_MODES, TIMEOUT_SECONDS, Cluster, Setup
+from cluster_networks import PROVIDERS
 from cluster_patch import patch_meshnet_image
-from cluster_providers import PROVIDERS
 
 LANES = ("-p", "cluster_lanes", "-n", "3", "--dist", "loadgroup")
-ALONE = ("provider",)
-"""These checks reboot the nodes, so they run after all others."""
+ALONE = ("provider", "second_day", "cilium", "installers")
+"""These checks reboot the nodes or change their network, so they run after all others."""
 
 NO_CHECK_SELECTED = 5
 
@@ -41,7 +41,7 @@ def start(cluster: Cluster, setup: Setup, proxy_mode: str = PROXY_MODES[0]) -> N
     build_machines()
     build_meshnet_image()
     print_progress(f"start the cluster with {setup.network}, {' and '.join(setup.runtimes)}")
-    cluster.up(setup, proxy_mode)
+    cluster.up(setup, proxy_mode if setup.has_kube_proxy else NO_PROXY_MODE)
     cluster.load(PAUSE, MESHNET)
     PROVIDERS[setup.network](cluster).install()
     cluster.kubectl("wait", "--for=condition=Ready", "nodes", "--all", f"--timeout={TIMEOUT_SECONDS}s")

@@ -8,6 +8,7 @@ from cluster_build import ENVOY, build_envoy_image, build_if_changed
 ISTIO = Path(os.environ.get("MESHNET_ISTIO", "")).absolute()
 CHARTS = ISTIO / "charts"
 HUB = "localhost/istio"
+CNI_IMAGE = f"{HUB}/install-cni:1"
 
 # Without CLOUD_PLATFORM, the agent would look for the metadata servers of three clouds.
 PROXY_RECIPE = f"""FROM {ENVOY}
@@ -27,7 +28,7 @@ COPY install-cni /usr/bin/"""
 ISTIO_IMAGES = {
     f"{HUB}/proxyv2:1": (PROXY_RECIPE, [ISTIO / "bin/pilot-agent", ISTIO / "envoy_bootstrap.json"]),
     f"{HUB}/pilot:1": (PILOT_RECIPE, [ISTIO / "bin/pilot-discovery"]),
-    f"{HUB}/install-cni:1": (CNI_RECIPE, [ISTIO / "bin/istio-cni", ISTIO / "bin/install-cni"]),
+    CNI_IMAGE: (CNI_RECIPE, [ISTIO / "bin/istio-cni", ISTIO / "bin/install-cni"]),
 }
 ISTIO_FILES = [CHARTS, *(path for _, paths in ISTIO_IMAGES.values() for path in paths)]
 

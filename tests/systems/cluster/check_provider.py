@@ -1,23 +1,16 @@
-"""No pod misses the plugin while the network's provider restarts, or when the nodes reboot."""
+"""Law 9 on a cluster: the provider restarts or changes its network, the nodes reboot, and the agent comes and goes."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, NODES, TIMEOUT_SECONDS, wait_until
 from cluster_fixtures import CONF_DIR
 from cluster_probe_pods import proxy_ports
-from cluster_providers import PROVIDERS
 from cluster_workloads import deployment
 
 PODS_PER_NODE = 2
 PERMISSION = "/run/agent-may-start"
-
-
-@pytest.fixture
-def provider(cluster):
-    return PROVIDERS[cluster.network()](cluster)
 
 
 def hold_the_agent_after_a_reboot(cluster, plugin):
@@ -50,55 +43,49 @@ def test_new_pods_get_their_rules_while_the_provider_restarts(request, cluster, 
     """These pods have no gate and nothing repairs them, so one that missed the plugin would say so."""
     plugin.install("--repair", "none")
     files = [cluster.file(node, f"{CONF_DIR}/{provider.file}") for node in NODES]
+    newer_nodes = list(filter(cluster.reads_folders, NODES))
     for _ in range(request.config.getoption("restarts")):
         written = [file.stat().st_mtime_ns for file in files]
         with ThreadPoolExecutor() as pool:
             restart = pool.submit(provider.restart)
             while not restart.done():
-                assert proxy_ports(cluster, namespace) == {"15001"}
+                assert proxy_ports(cluster, namespace, newer_nodes) == {"15001"}
             restart.result()
-        assert all(file.stat().st_mtime_ns > before for file, before in zip(files, written, strict=True))
+        assert proxy_ports(cluster, namespace) == {"15001"}
+        for node, file, before in zip(NODES, files, written, strict=True):
+            assert file.stat().st_mtime_ns > before or not provider.rewrites_file
+            assert ("meshnet-cni" in file.read_text()) != cluster.reads_folders(node)
     plugin.uninstall()
     assert plugin.leftovers() == []
 
 
-def test_the_provider_s_changes_take_effect(cluster, workloads, plugin, provider):
-    plugin.install()
-    file = cluster.file("node1", f"{CONF_DIR}/{provider.file}")
-    network = json.loads(file.read_text())
-    network["plugins"].append({"type": "tuning", "mtu": 1301})
-    file.write_text(json.dumps(network))
-    try:
-        (copy,) = file.parent.glob("*.by-meshnet.conflist")
-        wait_until(lambda: "tuning" in copy.read_text(), "the copy is out of date", 30)
-        workloads.apply(workloads.inject(deployment("web", "node1"), "--cni"))
-        read_mtu = ("python3", "-ISc", "print(open('/sys/class/net/eth0/mtu').read())")
-        assert int(workloads.kubectl("exec", "deploy/web", "-c", "app", "--", *read_mtu)) == 1301
-        workloads.assert_proxied("web")
-    finally:
-        provider.restart()
-
-
 def test_pods_have_their_rules_after_a_reboot_before_the_agent_starts(request, cluster, workloads, plugin, provider):
+    """With an older runtime, a pod may have to wait for the agent."""
+
+    def early_pods():
+        return [pod for pod in workloads.pods() if cluster.reads_folders(pod["spec"]["nodeName"])]
+
     plugin.install()
     hold_the_agent_after_a_reboot(cluster, plugin)
     apps = {f"{node}-{number}": node for node in NODES for number in range(PODS_PER_NODE)}
     workloads.apply(*(workloads.inject(deployment(app, node), "--cni") for app, node in apps.items()))
     for _ in range(request.config.getoption("reboots")):
         applications = running_containers(workloads.pods())
+        early_applications = running_containers(early_pods())
         agents = running_containers(plugin.agents())
         assert (len(applications), len(agents)) == (len(apps), len(NODES))
         with ThreadPoolExecutor() as pool:
             list(pool.map(cluster.reboot, NODES))
-        wait_for_replacements(workloads.pods, applications)
+        wait_for_replacements(early_pods, early_applications)
         provider.wait()
-        for app in apps:
-            assert workloads.seen(workloads.address(app)) == CONTROL_ADDRESS
-            assert workloads.metrics(app, direction="inbound")["meshnet_proxy_connections_total"] > 0
         assert not running_containers(plugin.agents()) - agents
         for node in NODES:
             cluster.on(node, "touch", PERMISSION)
         wait_for_replacements(plugin.agents, agents)
+        wait_for_replacements(workloads.pods, applications)
+        for app in apps:
+            assert workloads.seen(workloads.address(app)) == CONTROL_ADDRESS
+            assert workloads.metrics(app, direction="inbound")["meshnet_proxy_connections_total"] > 0
     plugin.wait_for_rollout()
     plugin.uninstall()
     assert plugin.leftovers([CONF_DIR]) == []

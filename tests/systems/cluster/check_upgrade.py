@@ -4,6 +4,7 @@ import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, TIMEOUT_SECONDS, wait_until
 from cluster_images import build_release
@@ -62,24 +63,30 @@ def test_the_chart_and_its_workloads_are_upgraded(cluster, workloads, plugin, tm
     assert plugin.leftovers() == []
 
 
-def test_pods_start_with_their_rules_during_an_upgrade_from_080(cluster, namespace, plugin):
-    """0.8.0 is in the provider's own file, which today's agent must leave without a gap."""
+@pytest.mark.parametrize("version", ["0.8.0", "0.9.0"])
+def test_pods_start_with_their_rules_during_an_upgrade_and_a_rollback(cluster, namespace, plugin, version):
+    """0.8.0 is in the provider's own file, and 0.9.0 in a copy of it."""
 
-    def upgrade():
-        cluster.client("helm", "upgrade", *HELM, "scripts/chart", "--reuse-values", f"--set=image={MESHNET}")
-        plugin.wait_for_rollout()
+    def start_pods_during(*helm_arguments):
+        def change():
+            cluster.client("helm", *helm_arguments)
+            plugin.wait_for_rollout()
 
-    release, source = build_release("0.8.0")
+        with ThreadPoolExecutor() as pool:
+            changing = pool.submit(change)
+            while not changing.done():
+                assert proxy_ports(cluster, namespace) == {"15001"}
+            changing.result()
+        assert proxy_ports(cluster, namespace) == {"15001"}
+
+    release, source = build_release(version)
     cluster.load(release)
     try:
         cluster.client("helm", "install", *HELM, str(source / "scripts/chart"), f"--set=image={release}")
         plugin.wait_for_rollout()
-        with ThreadPoolExecutor() as pool:
-            upgrading = pool.submit(upgrade)
-            while not upgrading.done():
-                assert proxy_ports(cluster, namespace) == {"15001"}
-            upgrading.result()
-        assert proxy_ports(cluster, namespace) == {"15001"}
+        start_pods_during("upgrade", *HELM, "scripts/chart", "--reuse-values", f"--set=image={MESHNET}")
+        assert not [name for name in plugin.leftovers() if "by-meshnet" in name]
+        start_pods_during("rollback", *HELM)
         assert "FailedCreatePodSandBox" not in cluster.kubectl("-n", namespace, "get", "events")
     finally:
         cluster.client("helm", "uninstall", *HELM)

@@ -6,7 +6,7 @@
 #   reboot NODE          cut a node's power, and start it again with the same disk
 #   provider NODE        run the node's /etc/provider in the background, as each boot does
 #   on MACHINE CMD...    run a command on a machine
-#   proxy MODE           restart kube-proxy on both nodes in the mode iptables or nftables
+#   proxy MODE           restart kube-proxy on both nodes in the mode iptables or nftables. "up none" runs none
 #   pid MACHINE          print the pid of a machine's first process, or fail if it is not running
 #   down                 stop everything and delete the cluster's state
 set -euo pipefail
@@ -139,6 +139,7 @@ END
 
 _proxy() { # MODE
   [ -e /var/booted ] || die "internal verb"
+  [ "$1" != none ] || return 0
   if [ -e /run/kube-proxy.pid ]; then
     kill -KILL "$(cat /run/kube-proxy.pid)"
     retry test ! -e "/proc/$(cat /run/kube-proxy.pid)"

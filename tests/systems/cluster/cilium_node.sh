@@ -1,0 +1,36 @@
+#!/bin/bash
+# Runs Cilium's agent as a process of the node. A node runs this at each boot, as /etc/provider. Running it again restarts
+# the agent, with the settings in /etc/cilium.
+set -euo pipefail
+CGROUPS=/run/cilium/cgroupv2
+
+prepare() {
+  # The agent sets these for the whole kernel, which the nodes share with the host. Give it files instead.
+  for name in kernel/{unprivileged_bpf_disabled,timer_migration} net/core/{bpf_jit_enable,fb_tunnels_only_for_init_net}; do
+    [ -e "/proc/sys/$name" ] || continue
+    cat "/proc/sys/$name" >"/run/${name##*/}"
+    mount --bind "/run/${name##*/}" "/proc/sys/$name"
+  done
+  mount -t bpf bpf /sys/fs/bpf
+  mount --mkdir -t cgroup2 cgroup2 $CGROUPS
+  mkdir -p /host /var/lib/cilium
+  ln -sfn /proc /host/proc
+  ln -sfn /etc /host/etc
+  cp -r /share/cilium/bpf /var/lib/cilium/
+  [ -e /opt/cni/bin/cilium-cni ] || cp /share/cilium/cilium-cni /opt/cni/bin/
+}
+
+if [ -e /run/cilium-agent.pid ]; then
+  pid=$(cat /run/cilium-agent.pid)
+  kill -KILL -- "-$pid" || true
+  while [ -e "/proc/$pid" ]; do sleep 0.1; done
+else
+  prepare
+fi
+# The agent hooks the sockets of every process below this cgroup. The root has no type, and a stranger shows as 0.
+if [ ! -e $CGROUPS/cgroup.type ] || grep -qx 0 $CGROUPS/cgroup.procs; then
+  echo "$CGROUPS is not this node's own cgroup" >&2
+  exit 1
+fi
+echo $$ >/run/cilium-agent.pid
+K8S_NODE_NAME=$(uname -n) exec /share/cilium/cilium-agent --config-dir=/etc/cilium --k8s-kubeconfig-path="$KUBECONFIG" --enable-gops=false
