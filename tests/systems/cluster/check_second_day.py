@@ -7,25 +7,26 @@ from cluster_control import NODES, TIMEOUT_SECONDS, wait_until
 from cluster_fixtures import CONF_DIR
 from cluster_images import build_release
 from cluster_probe_pods import Bystanders
+from cluster_providers import Provider
 from cluster_workloads import deployment
-
-NETWORK = f"{CONF_DIR}/10-net.conflist"
 
 
 @contextlib.contextmanager
 def new_subnets(cluster):
-    """Rewrite each node's network as its provider would, so that pods get addresses that end in more than 192."""
-    files = [cluster.file(node, NETWORK) for node in NODES]
-    originals = [file.read_text() for file in files]
-    for number, (file, text) in enumerate(zip(files, originals, strict=True), 1):
-        file.write_text(text.replace(f"10.244.{number}.0/24", f"10.244.{number}.192/26"))
+    """Change the provider's settings, so that after its next start pods get addresses that end in more than 192."""
+
+    def replace(old, new):
+        for node in NODES:
+            file = cluster.file(node, "/etc/cni/provider.json")
+            file.write_text(file.read_text().replace(old, new))
+            cluster.on(node, "ip", "link", "delete", "cni0", check=False)  # it has the other subnet's address
+
+    replace(".0/24", ".192/26")
     try:
         yield
     finally:
-        for node in NODES:
-            file = cluster.file(node, NETWORK)
-            file.write_text(file.read_text().replace(".192/26", ".0/24"))
-            cluster.on(node, "ip", "link", "delete", "cni0", check=False)  # it has the other subnet's address
+        replace(".192/26", ".0/24")
+        Provider(cluster).restart()
 
 
 def assert_pods_get_the_new_subnets(workloads):
@@ -53,6 +54,8 @@ def test_a_new_subnet_at_boot(cluster, workloads, plugin):
         with new_subnets(cluster):
             for node in NODES:
                 cluster.reboot(node)
+            networks = [cluster.file(node, f"{CONF_DIR}/{Provider.file}") for node in NODES]
+            wait_until(lambda: all(".192/26" in file.read_text() for file in networks), "the provider hasn't started")
             assert_pods_get_the_new_subnets(workloads)
     finally:
         uninstall_from_nodes(plugin)
@@ -67,8 +70,7 @@ def test_a_new_subnet_after_the_agent_s_namespace_is_deleted(cluster, workloads,
         cluster.kubectl("-n", "mesh", "rollout", "status", "daemonset/meshnet-cni", f"--timeout={TIMEOUT_SECONDS}s")
         cluster.kubectl("delete", "namespace", "mesh", f"--timeout={TIMEOUT_SECONDS}s")
         with new_subnets(cluster):
-            for node in NODES:
-                cluster.on(node, "ip", "link", "delete", "cni0", check=False)
+            Provider(cluster).restart()
             assert_pods_get_the_new_subnets(workloads)
     finally:
         uninstall_from_nodes(plugin)
