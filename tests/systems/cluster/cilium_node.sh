@@ -27,8 +27,8 @@ if [ -e /run/cilium-agent.pid ]; then
 else
   prepare
 fi
-# The agent hooks the sockets of every process below this cgroup. The root has no type, and a stranger shows as 0.
-if [ ! -e $CGROUPS/cgroup.type ] || grep -qx 0 $CGROUPS/cgroup.procs; then
+# The agent hooks the sockets of every process below this cgroup, so it must be the one that machines.sh has made.
+if [ "$(stat -c %i $CGROUPS)" != "$(cat /var/cgroup2-id)" ]; then
   echo "$CGROUPS is not this node's own cgroup" >&2
   exit 1
 fi

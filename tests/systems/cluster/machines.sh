@@ -47,6 +47,7 @@ machine() { # NAME: start it in new namespaces, and in cgroups below the caller'
       parent=/sys/fs/cgroup/${kind#name=}$path; [ "$kind" ] || parent=/sys/fs/cgroup/unified$path
       [ -d "$parent" ] || continue
       group=$parent/k8s-$$-$1; mkdir "$group"; echo "$group" >>"$RUN/$1/cgroups"
+      [ "$kind" ] || stat -c %i "$group" >"$RUN/$1/var/cgroup2-id"
       [ "$kind" != cpuset ] || for f in cpus mems; do cat "$parent/cpuset.$f" >"$group/cpuset.$f"; done
       echo $BASHPID >"$group/cgroup.procs"
     done <<<"$(cat /proc/self/cgroup)"

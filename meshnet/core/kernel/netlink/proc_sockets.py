@@ -73,6 +73,11 @@ def look_up(transport: Transport, local: End, peer: End, *, with_options: bool) 
     return b""
 
 
+def peer_of(family: Family, inode: int) -> End | None:
+    """Return the far end of a TCP socket of the current namespace, or None if there is no such socket."""
+    return next((row.peer for row in _read_rows("tcp", family) if row.inode == inode), None)
+
+
 def _read_rows(transport: Transport, family: Family) -> Iterator[Row]:
     path = f"/proc/thread-self/net/{transport}{'6' if family == 6 else ''}"
     if family == 6 and not os.path.exists(path):  # a kernel without IPv6
