@@ -7,11 +7,11 @@ import anything while it serves.
 from __future__ import annotations
 
 import functools
+import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import dns.exception
-import dns.name
 import dns.rdata
 import dns.wire
 from dns.edns import EDECode, EDEOption, OptionType
@@ -25,6 +25,9 @@ MAX_NEGATIVE_TTL_SECONDS = 3600
 MAX_ALIASES = 16
 QUESTION_NAME = wire.QUESTION_NAME
 MAX_NAME_BYTES = 255
+MAX_LABELS = 127
+MAX_POINTERS = MAX_LABELS + 1  # one before each label, and one before the root
+POINTER_TARGET_MASK = 0x3FFF
 TTL = struct.Struct("!I")
 TTL_TO_RDATA = 6
 OPTION_FIELDS = struct.Struct("!2H")
@@ -32,6 +35,14 @@ PASSED_FLAGS = wire.RECURSION_DESIRED | wire.AUTHENTIC_DATA | wire.CHECKING_DISA
 
 NEGATIVE_SOA = dns.rdata.from_text("IN", "SOA", "meshnet.invalid. nobody.invalid. 1 3600 1200 604800 0")
 HOP_BY_HOP = frozenset((OptionType.COOKIE, OptionType.KEEPALIVE, OptionType.PADDING))
+
+LABEL = re.compile(b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(1, MAX_LABEL_LENGTH + 1)), re.DOTALL)
+"""A length, and that many bytes. A pattern is much faster than a loop, and one reply can have 500,000 labels."""
+
+WRITTEN_NAME = re.compile(rb"(?:%s){0,%d}+(?:\0|(?P<pointer>[\xc0-\xff].))" % (LABEL.pattern, MAX_LABELS), re.DOTALL)
+ESCAPES = {byte: f"\\{byte:03}" for byte in (*range(0x21), ord("."), *range(0x7F, 0x100))}
+ESCAPES |= {ord(character): f"\\{character}" for character in '"();\\@$'}
+"""As in a zone file (RFC 1035 section 5.1), except that a dot becomes a number."""
 
 
 class Reply:
@@ -96,54 +107,55 @@ class Reply:
                 break
         else:
             return (), self.answers
+        read = NameReader(message).read
         try:
-            names = [read_name(message, HEADER.size)[0].lower()]
-            owned = [(read_name(message, record[0])[0].lower(), record) for record in self.answers]
+            names = [read(HEADER.size)[0].lower()]
+            owned = [(read(record[0])[0].lower(), record) for record in self.answers]
             aliases = {owner: start for owner, (_, kind, _, start, _) in owned if kind == wire.CNAME}
             while names[-1] in aliases and len(names) <= MAX_ALIASES:
-                names.append(read_name(message, aliases[names[-1]])[0].lower())
+                names.append(read(aliases[names[-1]])[0].lower())
         except ValueError:
             return (), []
         return names[1:], [record for owner, record in owned if owner == names[-1]]
 
 
-def read_name(message: bytes, offset: int) -> tuple[bytes, int]:
-    """Return a name in wire format without compression, and the offset after it. Raises ValueError."""
-    name = b""
-    end = 0
-    position = offset
-    try:
-        while length := message[position]:
-            if length <= MAX_LABEL_LENGTH:
-                position += 1 + length
-                continue
-            name = name + message[offset:position]
-            end = end or position + 2
-            target = (length - wire.POINTER) << 8 | message[position + 1]
-            if not 0 <= target < offset or len(name) >= MAX_NAME_BYTES:
+class NameReader:
+    """Reads the names of one message. It follows each pointer once, however many names lead to it."""
+
+    __slots__ = ("_suffixes", "message")
+
+    def __init__(self, message: bytes) -> None:
+        self.message = message
+        self._suffixes: dict[int, bytes] = {}
+
+    def read(self, offset: int, pointers_left: int = MAX_POINTERS) -> tuple[bytes, int]:
+        """Return a name in wire format without compression, and the offset after it. Raises ValueError."""
+        message = self.message
+        if not (written := WRITTEN_NAME.match(message, offset)):
+            raise ValueError("a name in the DNS message is cut off or malformed")
+        name = written[0]
+        if pointer := written["pointer"]:
+            target = int.from_bytes(pointer) & POINTER_TARGET_MASK
+            if target >= offset or not pointers_left:
                 raise ValueError("a name in the DNS message has an invalid pointer")
-            offset = position = target
-    except IndexError:
-        raise ValueError("a name in the DNS message is cut off") from None
-    name += message[offset : position + 1]
-    if len(name) > MAX_NAME_BYTES:
-        raise ValueError("a name in the DNS message is too long")
-    return name, end or position + 1
+            if target not in self._suffixes:
+                self._suffixes[target], _ = self.read(target, pointers_left - 1)
+            name = name.removesuffix(pointer) + self._suffixes[target]
+        if len(name) > MAX_NAME_BYTES:
+            raise ValueError("a name in the DNS message is too long")
+        return name, written.end()
+
+
+def read_name(message: bytes, offset: int) -> tuple[bytes, int]:
+    """Like ``NameReader.read``, for a single name."""
+    return NameReader(message).read(offset)
 
 
 def name_text(name: bytes) -> str:
-    """Return a result of ``read_name`` as the first of its ``spellings``, but faster for a host name."""
-    labels = []
-    position = 0
-    while length := name[position]:
-        position += 1 + length
-        labels.append(name[position - length : position])
-    text = b".".join(labels).lower()
-    return text.decode() if text.count(b".") < len(labels) and wire.HOST_NAME.fullmatch(text) else spellings(name)[0]
-
-
-def _name_at(message: bytes, offset: int) -> dns.name.Name:
-    return dns.name.from_wire(message, offset)[0]
+    """Return a result of ``read_name`` as the first of its ``spellings``."""
+    labels = _labels(name)
+    text = b".".join(labels)
+    return text.decode() if text.count(b".") < len(labels) and wire.HOST_NAME.fullmatch(text) else _escaped(labels)
 
 
 def spellings(question: bytes) -> tuple[str, str]:
@@ -151,13 +163,17 @@ def spellings(question: bytes) -> tuple[str, str]:
 
     Such a resolver splits a label at a dot, and ends the name at a zero byte.
     """
-    labels = _name_at(question, 0).canonicalize().labels[:-1]
+    labels = _labels(read_name(question, 0)[0])
     careless = b".".join(labels).partition(b"\0")[0].split(b".")
-    return ".".join(map(_label_text, labels)), ".".join(map(_label_text, filter(None, careless)))
+    return _escaped(labels), _escaped(filter(None, careless))
 
 
-def _label_text(label: bytes) -> str:
-    return dns.name.Name((label,)).to_text().replace("\\.", "\\046")
+def _labels(name: bytes) -> list[bytes]:
+    return [label[1:] for label in LABEL.findall(name.lower())]
+
+
+def _escaped(labels: Iterable[bytes]) -> str:
+    return ".".join([label.decode("latin-1").translate(ESCAPES) for label in labels])
 
 
 def shared_request(query: Query, *, with_options: bool) -> bytes:
@@ -173,15 +189,16 @@ def shared_request(query: Query, *, with_options: bool) -> bytes:
 
 def _end_to_end_options(options: bytes) -> bytes:
     parser = dns.wire.Parser(options)
-    passed = b""
+    passed = []
     try:
         while parser.remaining():
             code = parser.get_uint16()
             content = parser.get_counted_bytes(2)
-            passed += b"" if code in HOP_BY_HOP else _option(code, content)
+            if code not in HOP_BY_HOP:
+                passed.append(_option(code, content))
     except dns.exception.FormError:
         raise ValueError("an EDNS option is malformed") from None
-    return passed
+    return b"".join(passed)
 
 
 def _option(code: int, content: bytes) -> bytes:

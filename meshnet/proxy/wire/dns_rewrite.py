@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from meshnet.proxy.wire import dns_message as wire
 from meshnet.proxy.wire.dns_message import HEADER, RECORD_FIELDS, Record
-from meshnet.proxy.wire.dns_records import Reply, read_name
+from meshnet.proxy.wire.dns_records import NameReader, Reply
 
 ADDRESS_TYPES = frozenset((wire.A, wire.AAAA, wire.SVCB, wire.HTTPS))
 MAX_MESSAGE_BYTES = 65535
@@ -39,25 +39,26 @@ class AddressRecord(NamedTuple):
 def rewrite(reply: Reply, question: bytes, change: Callable[[AddressRecord], bytes | None]) -> Reply:
     """Return the reply with the RDATA that ``change`` returns. None removes the record. Raises ValueError."""
     message = reply.message
-    changes = _changes(reply, change)
+    names = NameReader(message)
+    changes = _changes(reply, names, change)
     if not changes:
         return reply
     query_id, flags, question_count, *counts = HEADER.unpack_from(message)
     section_ends = (counts[0], counts[0] + counts[1])
     first = min(changes)
     # Compressed names point backwards, so only those after the first change need to be written out.
-    body = message[HEADER.size : reply.records[first][0]]
+    body = bytearray(message[HEADER.size : reply.records[first][0]])
     written = set()
     for index, record in enumerate(reply.records[first:], first):
-        rdata = changes[index] if index in changes else _expanded_rdata(message, record)
-        whole = b"" if rdata is None else _whole_record(message, record, rdata, question, is_new=index in changes)
+        rdata = changes[index] if index in changes else _expanded_rdata(names, record)
+        whole = b"" if rdata is None else _whole_record(names, record, rdata, question, is_new=index in changes)
         if whole and whole not in written:
             body += whole
             written.add(whole)
         else:
             counts[sum(index >= end for end in section_ends)] -= 1
-    if HEADER.size + len(body) > MAX_MESSAGE_BYTES:
-        raise ValueError("the resolver's reply is too long")
+        if HEADER.size + len(body) > MAX_MESSAGE_BYTES:
+            raise ValueError("the resolver's reply is too long")
     if first < len(reply.answers):
         flags &= ~wire.AUTHENTIC_DATA
     rewritten = Reply(HEADER.pack(query_id, flags, question_count, *counts) + body, len(question), reply.received)
@@ -65,7 +66,9 @@ def rewrite(reply: Reply, question: bytes, change: Callable[[AddressRecord], byt
     return rewritten
 
 
-def _changes(reply: Reply, change: Callable[[AddressRecord], bytes | None]) -> dict[int, bytes | None]:
+def _changes(
+    reply: Reply, names: NameReader, change: Callable[[AddressRecord], bytes | None]
+) -> dict[int, bytes | None]:
     """Return the new RDATA by the index of each record that doesn't stay as it is."""
     message = reply.message
     changes = {}
@@ -73,7 +76,7 @@ def _changes(reply: Reply, change: Callable[[AddressRecord], bytes | None]) -> d
         is_signature = own_type == wire.RRSIG
         record_type = int.from_bytes(message[start : start + 2]) if is_signature else own_type
         if record_type in ADDRESS_TYPES:
-            owner = read_name(message, offset)[0].lower()
+            owner = names.read(offset)[0].lower()
             rdata = message[start:end]
             new = change(AddressRecord(index < len(reply.answers), owner, record_type, is_signature, rdata))
             if new != rdata:
@@ -81,9 +84,9 @@ def _changes(reply: Reply, change: Callable[[AddressRecord], bytes | None]) -> d
     return changes
 
 
-def _whole_record(message: bytes, record: Record, rdata: bytes, question: bytes, *, is_new: bool) -> bytes:
-    owner, position = read_name(message, record[0])
-    record_type, record_class, ttl, _ = RECORD_FIELDS.unpack_from(message, position)
+def _whole_record(names: NameReader, record: Record, rdata: bytes, question: bytes, *, is_new: bool) -> bytes:
+    owner, position = names.read(record[0])
+    record_type, record_class, ttl, _ = RECORD_FIELDS.unpack_from(names.message, position)
     if len(owner) > len(wire.QUESTION_NAME) and owner.lower() == question[:-4].lower():
         owner = wire.QUESTION_NAME
     if len(rdata) > MAX_MESSAGE_BYTES:
@@ -92,14 +95,15 @@ def _whole_record(message: bytes, record: Record, rdata: bytes, question: bytes,
     return owner + RECORD_FIELDS.pack(record_type, record_class, ttl, len(rdata)) + rdata
 
 
-def _expanded_rdata(message: bytes, record: Record) -> bytes:
+def _expanded_rdata(names: NameReader, record: Record) -> bytes:
+    message = names.message
     _, record_type, _, position, end = record
     rdata = b""
     for field in COMPRESSIBLE.get(record_type, ()):
         if position >= end:
             raise ValueError("the DNS message is malformed")
         if field == NAME:
-            part, position = read_name(message, position)
+            part, position = names.read(position)
         else:
             part = message[position : position + (1 + message[position] if field == STRING else field)]
             position += len(part)

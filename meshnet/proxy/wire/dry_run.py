@@ -49,7 +49,10 @@ class Answer(NamedTuple):
 
 def parse_question(message: bytes) -> Question:
     """Decode a question from ``verify``. Raises ValueError for any other message."""
-    fields = json.loads(message)
+    try:
+        fields = json.loads(message)
+    except RecursionError:
+        fields = None
     match fields:
         case [int(), str(), int(), str(), str(), int(), "tcp" | "udp", str(), bool(), str()]:
             return Question._make(fields)

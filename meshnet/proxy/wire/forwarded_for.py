@@ -12,7 +12,7 @@ MAX_HEAD_BYTES = 32 * 1024
 """The default limit in nginx (large_client_header_buffers)."""
 
 HTTP_VERSIONS = (b" HTTP/1.1", b" HTTP/1.0")
-WITH_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]*:[^\]]*)\]|(?P<ipv4>[0-9.]+))(?::(?P<port>[0-9]{1,5}))?")
+WITH_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]:]*:[^\]]*)\]|(?P<ipv4>[0-9.]+))(?::(?P<port>[0-9]{1,5}))?")
 CONTROL_BYTE = re.compile(rb"[\x00-\x08\n\x0e-\x1f]")
 
 

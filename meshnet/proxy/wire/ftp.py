@@ -3,7 +3,7 @@
 import re
 
 GREETING = b"220"
-PASSIVE_REPLY = re.compile(rb"(227 [^\d\r\n]*)\d+,\d+,\d+,\d+(,\d+,\d+[^\r\n]*\r\n)")
+PASSIVE_REPLY = re.compile(rb"(227 [^\d\r\n]*)\d+,\d+,\d+,\d+(,\d+,\d++[^\r\n]*\r\n)")
 PASSIVE_IN_FAMILY = re.compile(rb"EPSV [12]\r\n", re.IGNORECASE)
 ACTIVE_COMMAND = re.compile(rb"(?:PORT \d|EPRT \|)[^\r\n]*\r\n", re.IGNORECASE)
 

@@ -1,9 +1,27 @@
 """Find where HTTP/1 messages end."""
 
+import re
+
 import h11
+from h11 import _readers
 
 MAX_RESPONSE_HEAD_BYTES = 256 * 1024
 FRAMING_HEADERS = (b"content-length", b"transfer-encoding")
+
+
+def _limit_backtracking() -> None:
+    """Make two of h11's patterns linear. They accept the same lines afterwards.
+
+    Before either refuses a line, it tries every way to divide a run of blanks, which takes minutes for a long one.
+    h11 has no setting for this, and only it knows which bytes are lines and which are a body.
+    """
+    header = _readers.header_field_re.pattern
+    _readers.header_field_re = re.compile(header.replace(rb":[ \t]*(", rb":[ \t]*+("))
+    chunk = _readers.chunk_header_re.pattern
+    _readers.chunk_header_re = re.compile(chunk.replace(rb";.*)", rb";.*(?=\r\n))"))
+
+
+_limit_backtracking()
 
 
 def _header_name(line: bytes) -> bytes:

@@ -53,7 +53,6 @@ class RequestHosts:
 
     finished = False
     _may_switch = True
-    _line = b""
     _is_cut = _is_chunked = _is_tunnel = _allows_chunks = _follows_host = False
     _length: int | None = None
     body_bytes = 0
@@ -61,6 +60,7 @@ class RequestHosts:
 
     def __init__(self, on_name: Callable[[str], None]) -> None:
         self._on_name = on_name
+        self._line = bytearray()  # it may arrive a byte at a time
         # Not a bound method, which would leave a reference cycle for each connection.
         self._read: Callable[[RequestHosts, bytes], None] = RequestHosts._read_request_line
 
@@ -86,8 +86,8 @@ class RequestHosts:
                 self._keep(data[position:])
                 return
             else:
-                self._read(self, self._line + data[position:end])
-                self._line = b""
+                self._read(self, bytes(self._line) + data[position:end])
+                self._line.clear()
                 self._is_cut = False
                 position = end + 1
 
