@@ -13,6 +13,7 @@ from meshnet.core.model.errors import InvalidValue
 SO_ORIGINAL_DST = 80
 """linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST in linux/netfilter_ipv6/ip6_tables.h is the same number."""
 
+LINK_LOCAL_PREFIXES = ("fe8", "fe9", "fea", "feb")  # fe80::/10
 SOCKADDR_IN = struct.Struct("!2xH4s8x")
 SOCKADDR_IN6 = struct.Struct("!2xH4x16s4s")
 
@@ -42,6 +43,10 @@ class Endpoint(NamedTuple):
     @property
     def is_loopback(self) -> bool:
         return self.host == "::1" or self.host.startswith("127.")
+
+    @property
+    def is_ipv6_link_local(self) -> bool:
+        return self.host.startswith(LINK_LOCAL_PREFIXES) and self.host[4:5] == ":"
 
     @property
     def may_reach_loopback(self) -> bool:

@@ -27,6 +27,9 @@ PREFERRED_PORT_COUNT = 2768
 
 NON_BLOCKING_STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 
+LOOPBACK_INDEX = 1
+"""The interface index of lo, in every network namespace."""
+
 MAX_BIND_ATTEMPTS = 100
 ATTEMPTS_PER_RANGE = 3
 TIME_WAIT_SECONDS = 60
@@ -65,16 +68,38 @@ def upstream_params(
     target = destination
     if to_loopback:
         target = Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port)
-    if settings.original_source and client.family == destination.family:
+    if target.is_ipv6_link_local:
+        return _to_link_local(settings, client, target)
+    if _keeps_client_address(settings, client, target):
         # The client's port can be reused only if the destination changes to loopback. With the original destination,
         # this connection would have the same 4-tuple as the client's.
         source = Endpoint(client.host, client.port if to_loopback else 0, client.scope)
         return UpstreamParams(direction, target, source, settings.inbound_mark, transparent=True)
     if to_loopback and not settings.original_source:  # the mark prevents this connection from being intercepted
         return UpstreamParams(direction, target, mark=settings.outbound_mark)
-    # The client's address is either not wanted or not usable (an IPv6 client behind an IPv4 load balancer). Connect
-    # from the passthrough address instead, which is 127.0.0.6 or ::6 by default.
+    # The client's address is either not wanted or not usable (link-local, or IPv6 behind an IPv4 load balancer).
+    # Connect from the passthrough address instead, which is 127.0.0.6 or ::6 by default.
     return UpstreamParams(direction, target, source=Endpoint(settings.passthrough_address(destination.family), port=0))
+
+
+def _keeps_client_address(settings: Settings, client: Endpoint, target: Endpoint) -> bool:
+    """A reply to an IPv6 link-local address leaves by its interface whatever its mark, so it would miss the proxy."""
+    return settings.original_source and client.family == target.family and not client.is_ipv6_link_local
+
+
+def _to_link_local(settings: Settings, client: Endpoint, target: Endpoint) -> UpstreamParams:
+    """Return the parameters for an inbound connection to the pod's IPv6 link-local address.
+
+    Connecting there binds the socket to the address's interface, where it would miss the replies, which arrive on lo.
+    """
+    passthrough = Endpoint(settings.passthrough_address(6), port=0)
+    if not settings.original_source:
+        # Unlike ::1, the passthrough address leads to no server that listens only on localhost.
+        return UpstreamParams("inbound", passthrough._replace(port=target.port), passthrough)
+    on_lo = target._replace(scope=LOOPBACK_INDEX)  # only the inbound mark provides a route for this
+    if _keeps_client_address(settings, client, target):
+        return UpstreamParams("inbound", on_lo, client._replace(port=0), settings.inbound_mark, transparent=True)
+    return UpstreamParams("inbound", on_lo, passthrough, settings.inbound_mark)
 
 
 class DirectConnector:

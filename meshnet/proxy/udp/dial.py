@@ -53,11 +53,14 @@ def choose_path(settings: Settings, flow: Flow) -> Path:
         if settings.outbound_original_source and not is_local(client.host):
             return Path(client._replace(port=0), target, is_transparent=True)
         return Path(Endpoint("", 0), target)
-    if settings.connect_to == "loopback" and any(ports.covers(target.port) for ports in settings.udp_ports):
+    to_loopback = settings.connect_to == "loopback" and any(ports.covers(target.port) for ports in settings.udp_ports)
+    if to_loopback:
         target = Endpoint(LOOPBACK[target.family], target.port)
-        return Path(client, target, is_transparent=True) if settings.original_source else Path(Endpoint("", 0), target)
-    if settings.original_source:
-        return Path(client._replace(port=0), target, is_transparent=True)
+    # An answer to a link-local address would leave by its interface, whatever its mark.
+    if settings.original_source and not client.is_ipv6_link_local:
+        return Path(client if to_loopback else client._replace(port=0), target, is_transparent=True)
+    if to_loopback and not settings.original_source:
+        return Path(Endpoint("", 0), target)
     # An application on all addresses answers the passthrough address from loopback, not from ``target``.
     return Path(Endpoint(settings.passthrough_address(target.family), 0), target, is_connected=False)
 
