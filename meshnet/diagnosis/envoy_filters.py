@@ -19,6 +19,7 @@ ISTIO_PREFIX = "istio."
 """Its own network filters only count and label connections."""
 
 CLIENT_MATCHES = ("source_prefix_ranges", "direct_source_prefix_ranges", "source_ports", "server_names")
+LINK_LOCAL = [{"address_prefix": "fe80::", "prefix_len": 10}]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +88,14 @@ def parse_filters(listener: dict[str, Any], chains: Iterable[FilterChain]) -> Li
 
 def chain_configs(listener: dict[str, Any]) -> list[dict[str, Any]]:
     default = [listener["default_filter_chain"]] if "default_filter_chain" in listener else []
-    return [*default, *listener.get("filter_chains", ())][:MAX_CHAINS]
+    chains = [*default, *listener.get("filter_chains", ())][:MAX_CHAINS]
+    return [chain for chain in chains if not _only_closes_link_local(chain)]
+
+
+def _only_closes_link_local(chain: dict[str, Any]) -> bool:
+    """Such a chain says nothing about how the listener treats its ordinary clients."""
+    match = chain.get("filter_chain_match", {})
+    return not chain.get("filters") and LINK_LOCAL in (match.get("prefix_ranges"), match.get("source_prefix_ranges"))
 
 
 def parse_chain(chain: dict[str, Any], *, to_original: Collection[bool], has_servers: bool) -> FilterChain:

@@ -64,6 +64,13 @@ def _print_binary(context: click.Context, _option: click.Parameter, is_requested
     help="Declare an application port that serves HTTP. Can be repeated.",
 )
 @click.option(
+    "--http2",
+    "http2",
+    multiple=True,
+    type=PORT,
+    help="Like --http, for an application that speaks HTTP/2. Each request keeps its version. Can be repeated.",
+)
+@click.option(
     "--tcp",
     "tcp",
     multiple=True,
@@ -75,7 +82,7 @@ def _print_binary(context: click.Context, _option: click.Parameter, is_requested
     type=click.Choice(["nothing", "proxy-protocol", "x-forwarded-for"]),
     default="nothing",
     show_default=True,
-    help="Send the client's address to the application in this header. Applies only to --http and --tcp ports.",
+    help="Send the client's address to the application in this header. Applies only to declared ports.",
 )
 @click.option(
     "--udp-address",

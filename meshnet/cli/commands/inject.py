@@ -63,6 +63,7 @@ limit_options = with_options(
 @click.option("--spec", metavar="SPEC", help="What to intercept.  [default: all TCP except the kubelet's probes]")
 @click.option("--envoy", callback=_check_image, metavar="IMAGE", help="Run Envoy instead of the embedded proxy.")
 @click.option("--http", multiple=True, type=PORT, help="With --envoy, a port that serves HTTP. Can be repeated.")
+@click.option("--http2", multiple=True, type=PORT, help="With --envoy, a port that serves HTTP/2. Can be repeated.")
 @click.option("--tcp", multiple=True, type=PORT, help="With --envoy, a port that serves plain TCP. Can be repeated.")
 @click.option(
     "--bind-to-lo/--no-bind-to-lo",

@@ -18,6 +18,7 @@ from meshnet.proxy.settings import MAX_CONNECTIONS, MAX_TIMEOUT_SECONDS
 PREFIX = "meshnet/"
 INJECT_KEY = f"{PREFIX}inject"
 HEADER_OPTIONS = ("proxy-protocol", "forwarded-for")
+PORT_OPTIONS = ("http", "http2", "tcp")
 SWITCH_WORDS = dict.fromkeys(("true", "yes", "on", "enabled"), True)
 SWITCH_WORDS |= dict.fromkeys(("false", "no", "off", "disabled"), False)
 
@@ -86,6 +87,7 @@ class Options:
     forwarded_for: tuple[str, ...] = ()
     inbound_only: bool | None = None
     tunables: tuple[tuple[str, str], ...] = ()
+    http2: tuple[int, ...] = ()
 
     @property
     def header(self) -> Header | None:
@@ -115,12 +117,13 @@ class Options:
 
     def overridden(self, flags: Mapping[str, Any]) -> Options:
         """Like ``with_values``, but drop the earlier values that the new ones contradict."""
-        declared = {*(flags.get("http") or ()), *(flags.get("tcp") or ())}
-        http = tuple(port for port in self.http if port not in declared)
-        tcp = tuple(port for port in self.tcp if port not in declared)
-        remainder = replace(self, http=http, tcp=tcp)
+        declared = {port for name in PORT_OPTIONS for port in flags.get(name) or ()}
+        kept_ports = {
+            name: tuple(port for port in getattr(self, name) if port not in declared) for name in PORT_OPTIONS
+        }
+        remainder = self.with_values(kept_ports)
         if not flags.get("envoy", self.envoy):
-            remainder = replace(self, http=(), tcp=(), bind_to_lo=True)
+            remainder = self.with_values(dict.fromkeys((*PORT_OPTIONS, "bind-to-lo")))
         if any(map(flags.get, HEADER_OPTIONS)):
             remainder = replace(remainder, proxy_protocol=(), forwarded_for=())
         return remainder.with_values(flags)

@@ -60,8 +60,9 @@ class Planner:
 def _build(options: Options, ports: frozenset[int]) -> tuple[Additions, Edits]:
     if not options.image and not (options.envoy and options.cni):
         raise UsageError("--image is missing", "build scripts/Containerfile, push it, and pass its name with --image")
-    if (options.http or options.tcp) and not options.envoy:
-        raise UsageError("--http and --tcp need --envoy", "omit them: the embedded proxy needs no list of ports")
+    if (options.http or options.http2 or options.tcp) and not options.envoy:
+        hint = "omit them: the embedded proxy needs no list of ports"
+        raise UsageError("--http, --http2 and --tcp need --envoy", hint)
     if not options.bind_to_lo and not options.envoy:
         raise UsageError("--no-bind-to-lo needs --envoy", "omit it")
     spec, replaced = edit_spec(options, ports)
@@ -74,7 +75,9 @@ def _build(options: Options, ports: frozenset[int]) -> tuple[Additions, Edits]:
 
 def _envoy_options(spec: Spec, options: Options) -> EnvoyOptions:
     limit = int(options.limits.get("max-connections", 0)) or None
-    return options_from_spec(spec, options.http, options.tcp, bind_to_lo=options.bind_to_lo, max_connections=limit)
+    return options_from_spec(
+        spec, options.http, options.tcp, http2=options.http2, bind_to_lo=options.bind_to_lo, max_connections=limit
+    )
 
 
 def _warnings(spec: Spec, envoy: EnvoyOptions | None, limits: dict[str, str]) -> Iterator[str]:

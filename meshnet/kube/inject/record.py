@@ -15,9 +15,10 @@ from meshnet.core.model.errors import SpecError, UsageError
 from meshnet.core.model.spec import Spec
 from meshnet.core.spec.load import load_text
 from meshnet.kube.inject.containers import INIT_CONTAINER, INIT_SPEC_ANNOTATION
-from meshnet.kube.inject.options import TUNABLES, Options, check_tunable
+from meshnet.kube.inject.options import PORT_OPTIONS, TUNABLES, Options, check_tunable
 from meshnet.kube.inject.spec_edits import Edits, load_edited
 from meshnet.kube.objects import INJECTED_ANNOTATION, PROXY_CONTAINER, Object, mapping_at, objects_at, text_at, value_at
+from meshnet.proxy.envoy.http import CLIENT_VERSION_KEY, PROTOCOL_OPTIONS
 
 KEY_TYPES = {"annotations": list, "initContainers": list, "volumes": list, "options": dict, "replaced": dict}
 RECORDED_TYPES = {"proxy-protocol": list, "forwarded-for": list, "inbound-only": bool, "bind-to-lo": bool}
@@ -79,13 +80,22 @@ def _earlier_spec(pod: Object, annotation: str, record: Object) -> Spec:
 
 
 def _declared_ports(bootstrap: str) -> dict[str, tuple[int, ...]]:
-    ports: dict[str, dict[int, None]] = {"http": {}, "tcp": {}}
-    for listener in objects_at(_json_object(bootstrap), "static_resources", "listeners"):
+    resources = mapping_at(_json_object(bootstrap), "static_resources")
+    clusters = {text_at(cluster, "name"): cluster for cluster in objects_at(resources, "clusters")}
+    ports: dict[str, dict[int, None]] = {name: {} for name in PORT_OPTIONS}
+    for listener in objects_at(resources, "listeners"):
         for chain in objects_at(listener, "filter_chains"):
             if match := DECLARED_CHAIN.fullmatch(text_at(chain, "name")):
-                is_http = any(value_at(entry, "typed_config", "http_filters") for entry in objects_at(chain, "filters"))
-                ports["http" if is_http else "tcp"][int(match[1])] = None
+                ports[_protocol(chain, clusters.get(match[0]))][int(match[1])] = None
     return {protocol: tuple(numbers) for protocol, numbers in ports.items()}
+
+
+def _protocol(chain: Object, cluster: Object | None) -> str:
+    """Return the flag that declared a port, from its filter chain and the cluster of the same name."""
+    if not any(value_at(entry, "typed_config", "http_filters") for entry in objects_at(chain, "filters")):
+        return "tcp"
+    options = mapping_at(cluster, "typed_extension_protocol_options", f"envoy.{PROTOCOL_OPTIONS}")
+    return "http2" if CLIENT_VERSION_KEY in options else "http"
 
 
 def _json_object(text: str) -> Object | None:

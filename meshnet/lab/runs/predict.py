@@ -25,7 +25,6 @@ from meshnet.lab.runs.testbed import sidecar_settings
 from meshnet.lab.scenario import CLIENT_STEP, ENVOY_ERROR, LOOP, OWN_POD_STEP, Run, Step, Variant
 from meshnet.lab.spec_defaults import lab_facts
 from meshnet.lab.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH, address, host_with, is_outside_address
-from meshnet.proxy.envoy.bootstrap import DeclaredPort
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import SimulatedNamespace
 
@@ -49,9 +48,8 @@ def predict_outcomes(run: Run) -> dict[str, str]:
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
             behaviour = _sidecar_behaviour(run, step.port)
             outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
-            speaks_http = (
-                variant.sidecar.kind == "envoy" and DeclaredPort(step.port, "http") in variant.sidecar.declared
-            )
+            http_ports = [declared.port for declared in variant.sidecar.declared if declared.is_http]
+            speaks_http = variant.sidecar.kind == "envoy" and step.port in http_ports
             fails_upstream = outcomes[step.name] == "reset" and not rejects_client
             if speaks_http and fails_upstream and pod.walk(flow).disposition == "inbound-proxy":
                 outcomes[step.name] = ENVOY_ERROR

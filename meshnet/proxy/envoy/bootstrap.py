@@ -4,19 +4,20 @@ The ``virtualInbound`` listener receives traffic to the pod, and ``virtualOutbou
 the original destination from the ``original_dst`` filter. If the spec preserves the client address, the
 ``original_src`` filter sets that address and the inbound mark on the connection to the application.
 
-A *declared* port is an application port given with ``--http`` or ``--tcp``. It gets a dedicated filter chain and
-cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
+A *declared* port is an application port given with ``--http``, ``--http2`` or ``--tcp``. It gets a dedicated filter
+chain and cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
 
 The listeners and clusters have these names:
 
 - ``virtualInbound``: Accepts inbound traffic on port 15006. It is transparent in TPROXY mode, and has the
   ``original_src`` filter if the spec keeps the client's address.
 - ``virtualOutbound``: Accepts outbound traffic on port 15001.
-- ``inbound-80-ipv4`` and similar: Forwards to an application port declared with ``--http`` or ``--tcp``. HTTP ports get
-  an access log, and two more clusters for HTTP/2 (see ``http.py``).
+- ``inbound-80-ipv4`` and similar: Forwards to a declared port. HTTP ports get an access log, and with ``--http`` two
+  more clusters for HTTP/2 (see ``http.py``).
 - ``InboundPassthroughClusterIpv4``, ``…Ipv6``: Handles connections to undeclared ports. The source is 127.0.0.6 or
   ``::6``, unless the spec keeps the client's address.
 - ``…FromPod``, ``…-from-pod``: The same for the pod's connections to itself, which can't be bound to ``lo``.
+- ``…-link-local``: A chain that closes the IPv6 link-local connections that Envoy can't serve.
 - ``PassthroughCluster``: Forwards outbound traffic, with ``sidecar.mark`` if the spec sets it.
 
 For a ``Host`` spec, the listener for the first TCP port is ``virtualOutbound``, and the others are
@@ -27,9 +28,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
-from meshnet.core.model.cidr import Family, parse_address, parse_cidr
+from meshnet.core.model.cidr import LINK_LOCAL, Family, parse_address, parse_cidr
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.ports import parse_port
@@ -58,7 +59,7 @@ from meshnet.proxy.settings import OutboundListener, Settings, settings_from_spe
 
 Config = dict[str, Any]
 
-Protocol = Literal["http", "tcp"]
+Protocol = Literal["http", "http2", "tcp"]
 ClientHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
 WILDCARD_ADDRESS: dict[Family, str] = {4: "0.0.0.0", 6: "::"}  # noqa: S104  intercepted traffic can have any destination
@@ -78,8 +79,12 @@ class DeclaredPort:
     protocol: Protocol = "http"
 
     def __post_init__(self) -> None:
-        if self.protocol not in ("http", "tcp"):
-            raise InvalidValue(f"invalid protocol {self.protocol} for port {self.port}", "use http or tcp")
+        if self.protocol not in get_args(Protocol):
+            raise InvalidValue(f"invalid protocol {self.protocol} for port {self.port}", "use http, http2 or tcp")
+
+    @property
+    def is_http(self) -> bool:
+        return self.protocol != "tcp"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +113,9 @@ class EnvoyOptions:
         declared_ports = [declared.port for declared in self.declared]
         if len(set(declared_ports)) != len(declared_ports):
             duplicate = next(port for port in declared_ports if declared_ports.count(port) > 1)
-            raise InvalidValue(f"port {duplicate} is declared twice", "pass each port to --http or --tcp only once")
-        if self.address_header == "x-forwarded-for" and any(declared.protocol != "http" for declared in self.declared):
+            hint = "pass each port to --http, --http2 or --tcp only once"
+            raise InvalidValue(f"port {duplicate} is declared twice", hint)
+        if self.address_header == "x-forwarded-for" and not all(declared.is_http for declared in self.declared):
             raise InvalidValue(
                 "--address-header x-forwarded-for works only with HTTP ports, but --tcp declares a plain TCP port",
                 "remove --tcp, or use --address-header proxy-protocol",
@@ -117,7 +123,7 @@ class EnvoyOptions:
         if self.address_header != "nothing" and not self.declared:
             raise InvalidValue(
                 f"--address-header {self.address_header} requires at least one --http or --tcp port",
-                "add --http PORT or --tcp PORT for each port that the application listens on",
+                "add --http PORT, --http2 PORT or --tcp PORT for each port that the application listens on",
             )
         if not self.admin.startswith("/"):
             host, _, port = self.admin.rpartition(":")
@@ -161,6 +167,10 @@ class _Route:
 
     @property
     def is_http(self) -> bool:
+        return self.declared is not None and self.declared.is_http
+
+    @property
+    def translates_http(self) -> bool:
         return self.declared is not None and self.declared.protocol == "http"
 
     def is_to_loopback(self, settings: Settings) -> bool:
@@ -168,10 +178,16 @@ class _Route:
 
 
 def options_from_spec(
-    spec: AnySpec, http: Iterable[int] = (), tcp: Iterable[int] = (), ports: Collection[int] = (), **other_options: Any
+    spec: AnySpec,
+    http: Iterable[int] = (),
+    tcp: Iterable[int] = (),
+    ports: Collection[int] = (),
+    http2: Iterable[int] = (),
+    **other_options: Any,
 ) -> EnvoyOptions:
-    """Return the Envoy options for a spec. ``http`` and ``tcp`` list the application's ports."""
-    declared = (*(DeclaredPort(port, "http") for port in http), *(DeclaredPort(port, "tcp") for port in tcp))
+    """Return the Envoy options for a spec. ``http``, ``http2`` and ``tcp`` list the application's ports."""
+    by_protocol: dict[Protocol, Iterable[int]] = {"http": http, "http2": http2, "tcp": tcp}
+    declared = tuple(DeclaredPort(port, protocol) for protocol, numbers in by_protocol.items() for port in numbers)
     return EnvoyOptions(settings_from_spec(spec, ports=ports), declared, **other_options)
 
 
@@ -181,16 +197,7 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
     Raises InvalidValue if the options conflict with ``clientAddress: x-forwarded-for``.
     """
     if options.settings.client_address == "x-forwarded-for":
-        if not any(declared.protocol == "http" for declared in options.declared):
-            raise InvalidValue(
-                "the spec reads client addresses from the X-Forwarded-For header, but no HTTP port was given",
-                "add the application's HTTP port, for example --http 80",
-            )
-        if options.address_header == "x-forwarded-for":
-            raise InvalidValue(
-                "--address-header x-forwarded-for conflicts with `inbound.clientAddress: x-forwarded-for` in the spec",
-                "remove --address-header; the load balancer's X-Forwarded-For header already reaches the application",
-            )
+        _check_forwarded_for(options)
     settings = options.settings
     clusters = list(_inbound_clusters(options)) if settings.listens_inbound else []
     listeners = [_inbound_listener(options)] if settings.listens_inbound else []
@@ -217,6 +224,26 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
     return bootstrap
 
 
+def _check_forwarded_for(options: EnvoyOptions) -> None:
+    if not any(declared.is_http for declared in options.declared):
+        raise InvalidValue(
+            "the spec reads client addresses from the X-Forwarded-For header, but no HTTP port was given",
+            "add the application's HTTP port, for example --http 80",
+        )
+    if options.address_header == "x-forwarded-for":
+        raise InvalidValue(
+            "--address-header x-forwarded-for conflicts with `inbound.clientAddress: x-forwarded-for` in the spec",
+            "remove --address-header; the load balancer's X-Forwarded-For header already reaches the application",
+        )
+    if options.address_header == "proxy-protocol":
+        raise InvalidValue(
+            "--address-header proxy-protocol conflicts with `inbound.clientAddress: x-forwarded-for` in the spec: "
+            "Envoy's PROXY header describes the connection, so it would name the load balancer instead of the client",
+            "remove --address-header, or let the load balancer send the PROXY protocol and set "
+            "`inbound.clientAddress: proxy-protocol`",
+        )
+
+
 def _admin_address(text: str) -> Config:
     """Return the Envoy address for ``address:port`` or for the path of a unix socket."""
     if text.startswith("/"):
@@ -237,7 +264,9 @@ def _inbound_listener(options: EnvoyOptions) -> Config:
         filters.append(original_src_filter(settings.inbound_mark))
     ports = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     families = [family for family in settings.families if _accepts_family(settings, family)]
-    chains = [_inbound_chain(options, route) for route in _inbound_routes(options) if route.family in families]
+    routes = [route for route in _inbound_routes(options) if route.family in families]
+    chains = [_inbound_chain(options, route) for route in routes]
+    chains += _link_local_chains(settings, routes)
     chains += [_closing_chain(f"direct-{port}", destination_port=port) for port in sorted(settings.listener_ports)]
     listener = _base_listener(settings, "virtualInbound", "inbound", WILDCARD_ADDRESS, ports)
     return {**listener, "transparent": settings.transparent, "listener_filters": filters, "filter_chains": chains}
@@ -284,7 +313,7 @@ def _outbound_chains(settings: Settings, port: int, *, on_loopback: bool) -> Ite
 
 
 def _closing_chain(name: str, **match: object) -> Config:
-    """Return a chain that closes connections to Envoy's own ports, which it would forward to itself without end."""
+    """Return a chain that closes its connections, such as those to Envoy's own ports, which would loop."""
     return {"name": name, "filter_chain_match": match, "filters": []}
 
 
@@ -331,18 +360,34 @@ def _needs_lo(options: EnvoyOptions, route: _Route) -> bool:
 
 
 def _inbound_chain(options: EnvoyOptions, route: _Route) -> Config:
-    match = _chain_match(options.settings, route.family)
     cluster = route.cluster_name
-    if route.declared:
-        match["destination_port"] = route.declared.port
-    if route.is_from_pod:
-        match["source_type"] = "SAME_IP_OR_LOOPBACK"
     if route.is_http:
         append_xff = options.address_header == "x-forwarded-for"
-        proxy = http_filter(options.settings, cluster, options.access_log, append_xff=append_xff)
+        proxy = http_filter(
+            options.settings, cluster, options.access_log, append_xff=append_xff, translates=route.translates_http
+        )
     else:
         proxy = tcp_proxy_filter(stat_prefix=cluster, cluster=cluster)
-    return {"name": route.chain_name, "filter_chain_match": match, "filters": [proxy]}
+    return {"name": route.chain_name, "filter_chain_match": _chain_match(options.settings, route), "filters": [proxy]}
+
+
+def _link_local_chains(settings: Settings, routes: Iterable[_Route]) -> Iterator[Config]:
+    """Yield chains that close the IPv6 link-local connections whose replies couldn't reach Envoy. They would hang.
+
+    A reply to a link-local client leaves by its interface, whatever its mark. A socket that connects to a link-local
+    address is bound to that interface, and misses the replies to the passthrough address, which arrive on lo.
+    """
+    link_local = cidr_ranges([LINK_LOCAL[6]])
+    for route in routes:
+        if route.family != 6 or route.is_from_pod:
+            continue
+        name = f"{route.chain_name}-link-local"
+        match = _chain_match(settings, route)
+        if settings.original_source:
+            yield _closing_chain(name, **match, source_prefix_ranges=link_local)
+        elif not route.is_to_loopback(settings):
+            match["prefix_ranges"] = link_local
+            yield _closing_chain(name, **match)
 
 
 def _accepts_family(settings: Settings, family: Family) -> bool:
@@ -354,12 +399,13 @@ def _accepts_family(settings: Settings, family: Family) -> bool:
     return settings.client_address != "proxy-protocol" or any(cidr.family == family for cidr in settings.trusted_peers)
 
 
-def _chain_match(settings: Settings, family: Family) -> Config:
-    """Return the filter chain match for connections to any address of ``family``.
+def _chain_match(settings: Settings, route: _Route) -> Config:
+    """Return the filter chain match for a route's connections, to any address of its family.
 
     With the PROXY protocol, only trusted load balancers match. Envoy's PROXY filter accepts a header from anyone, so
     this match is what keeps untrusted hosts out.
     """
+    family = route.family
     match: Config = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
     if settings.client_address == "proxy-protocol":
         # The load balancer and the client that it reports must use the same family. If an IPv4 load balancer reported
@@ -367,6 +413,10 @@ def _chain_match(settings: Settings, family: Family) -> Config:
         match["direct_source_prefix_ranges"] = cidr_ranges(
             cidr for cidr in settings.trusted_peers if cidr.family == family
         )
+    if route.declared:
+        match["destination_port"] = route.declared.port
+    if route.is_from_pod:
+        match["source_type"] = "SAME_IP_OR_LOOPBACK"
     return match
 
 
@@ -374,7 +424,7 @@ def _inbound_clusters(options: EnvoyOptions) -> Iterator[Config]:
     for route in _inbound_routes(options):
         cluster = _inbound_cluster(options, route) | upstream_keepalive()
         if route.is_http:
-            yield from http_clusters(cluster)
+            yield from http_clusters(cluster, translates=route.translates_http)
         else:
             yield cluster
 

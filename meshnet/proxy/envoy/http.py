@@ -1,10 +1,12 @@
-"""Envoy's settings for a port that is declared with ``--http``.
+"""Envoy's settings for a port that is declared with ``--http`` or ``--http2``.
 
 Envoy's defaults suit an edge proxy, which refuses, limits and rewrites. Here, what works without a proxy must work with
 it, so each such default is turned off. The checks against request smuggling stay: Envoy parses every request, refuses
 ambiguous lengths, and forwards nothing after an upgrade request until the application has agreed to it.
 
-A port has three clusters, because nothing says which version of HTTP its application speaks:
+An ``--http2`` port has one cluster, which speaks each client's version.
+
+An ``--http`` port has three, because nothing says which version of HTTP its application speaks:
 
 - ``inbound-80-ipv4`` speaks HTTP/1.1, and gets the requests of HTTP/1 clients.
 - ``inbound-80-ipv4-http2`` speaks HTTP/2, and gets gRPC.
@@ -29,6 +31,16 @@ NO_TIMEOUT = "0s"
 MAX_HEADERS_KIB = 1024
 """The limit of Go's server, which is the highest of the usual ones. Envoy's is 60."""
 
+UPSTREAM_IDLE_TIMEOUT = "1s"
+"""Envoy has a pool for each client's address, and doesn't close it when that client leaves."""
+
+UPSTREAM_HTTP2_OPTIONS = {"max_concurrent_streams": 100}
+"""Envoy sends requests before it has read the application's limit, which RFC 9113 recommends to be at least this."""
+
+CLIENT_VERSION_KEY = "use_downstream_protocol_config"
+"""Only the cluster of an ``--http2`` port has this among its ``PROTOCOL_OPTIONS``."""
+
+PROTOCOL_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
 MAX_HEADER_COUNT = 10_000
 CLIENT_HTTP1_OPTIONS = {
     "accept_http_10": True,
@@ -46,16 +58,34 @@ REPEAT_GUARD = (
     "function envoy_on_request(request) "
     f"local attempt = request:headers():get('{ATTEMPT_HEADER}') "
     f"request:headers():remove('{ATTEMPT_HEADER}') "
-    "if attempt == '2 0' then request:respond({[':status'] = '503'}, 'no answer from the application') end "
+    "if attempt == '2 0' then "
+    "request:respond({[':status'] = '503', connection = 'close'}, 'no answer from the application') "
+    "end "
     "end"
 )
 """Ends a second attempt if the first received no bytes. The application may then have run the request and crashed."""
 
+PASS_ON_CLOSE = (
+    "function envoy_on_response(response) "
+    "local options = response:headers():get('connection') "
+    "if options and (',' .. options:lower() .. ','):find('[,%s]close[,%s]') then "
+    "response:streamInfo():drainConnectionUponCompletion() "
+    "end "
+    "end"
+)
+"""Ends the client's connection after a response with ``Connection: close``, a header that Envoy would just remove."""
 
-def http_filter(settings: Settings, cluster: str, access_log: str, *, append_xff: bool) -> Config:
+APPLICATION_GONE_FLAGS = ("UF", "UC")
+"""Envoy's response flags for a connection to the application that has failed, or has ended without a response."""
+
+
+def http_filter(
+    settings: Settings, cluster: str, access_log: str, *, append_xff: bool, translates: bool = True
+) -> Config:
     """Return an HTTP connection manager filter that routes every request to one of ``http_clusters``.
 
-    With ``append_xff``, it sends the client's address to the application in X-Forwarded-For.
+    With ``append_xff``, it sends the client's address to the application in X-Forwarded-For. ``translates`` is
+    true for ``--http``, and false for ``--http2``.
     """
     router = _extension("filters.http.router", "filters.http.router.v3.Router", suppress_envoy_headers=True)
     config = {
@@ -64,8 +94,9 @@ def http_filter(settings: Settings, cluster: str, access_log: str, *, append_xff
         "use_remote_address": append_xff,
         "skip_xff_append": not append_xff,
         "access_log": [access_logger(access_log)],
-        "route_config": _route_config(cluster),
-        "http_filters": [router],
+        "route_config": _route_config(cluster, translates=translates),
+        "http_filters": [_lua_filter(PASS_ON_CLOSE), router],
+        "local_reply_config": _close_if_application_is_gone(),
         "early_header_mutation_extensions": [_save_client_headers()],
         "upgrade_configs": [{"upgrade_type": "websocket"}, {"upgrade_type": "CONNECT"}],
         "http_protocol_options": _http1_options() | CLIENT_HTTP1_OPTIONS,
@@ -85,11 +116,15 @@ def http_filter(settings: Settings, cluster: str, access_log: str, *, append_xff
     return _extension(name, f"{name}.v3.HttpConnectionManager", **config)
 
 
-def http_clusters(cluster: Config) -> list[Config]:
-    """Return the three clusters of an HTTP port. ``cluster`` says how to connect to the application."""
+def http_clusters(cluster: Config, *, translates: bool = True) -> list[Config]:
+    """Return the clusters of an HTTP port. ``cluster`` says how to connect to the application."""
+    http1_options = {"http_protocol_options": _http1_options()}
+    http2_options = {"http2_protocol_options": dict(UPSTREAM_HTTP2_OPTIONS)}
+    if not translates:
+        return [cluster | _upstream_options(**{CLIENT_VERSION_KEY: http1_options | http2_options})]
     name = cluster["name"]
-    http1 = cluster | _upstream_options({"http_protocol_options": _http1_options()})
-    http2 = cluster | _upstream_options({"http2_protocol_options": {}}) | {"name": f"{name}-http2"}
+    http1 = cluster | _upstream_options(explicit_http_config=http1_options)
+    http2 = cluster | _upstream_options(explicit_http_config=http2_options) | {"name": f"{name}-http2"}
     attempts = [{"name": http1["name"]}, {"name": http2["name"]}]
     either = {
         "name": f"{name}-either",
@@ -97,7 +132,8 @@ def http_clusters(cluster: Config) -> list[Config]:
         "cluster_type": _extension("clusters.composite", "clusters.composite.v3.ClusterConfig", clusters=attempts),
         "circuit_breakers": {"thresholds": [{"max_retries": UNLIMITED}]},
     }
-    return [http1, http2, either | _upstream_options({"http_protocol_options": {}}, http_filters=_repeat_guard())]
+    either |= _upstream_options(explicit_http_config={"http_protocol_options": {}}, http_filters=_repeat_guard())
+    return [http1, http2, either]
 
 
 def _extension(name: str, type_name: str, **config: object) -> Config:
@@ -110,16 +146,27 @@ def _http1_options() -> Config:
     return {"header_key_format": {"stateful_formatter": formatter}, "enable_trailers": True}
 
 
-def _upstream_options(version: Config, **other_options: object) -> Config:
-    type_name = "extensions.upstreams.http.v3.HttpProtocolOptions"
-    limits = {"max_headers_count": MAX_HEADER_COUNT, "max_response_headers_kb": MAX_HEADERS_KIB}
-    options = {
-        "@type": TYPE_URL_PREFIX + type_name,
-        "explicit_http_config": version,
-        "common_http_protocol_options": limits,
-        **other_options,
+def _upstream_options(**options: object) -> Config:
+    limits = {
+        "idle_timeout": UPSTREAM_IDLE_TIMEOUT,
+        "max_headers_count": MAX_HEADER_COUNT,
+        "max_response_headers_kb": MAX_HEADERS_KIB,
     }
-    return {"typed_extension_protocol_options": {f"envoy.{type_name}": options}}
+    config = {"@type": TYPE_URL_PREFIX + PROTOCOL_OPTIONS, "common_http_protocol_options": limits, **options}
+    return {"typed_extension_protocol_options": {f"envoy.{PROTOCOL_OPTIONS}": config}}
+
+
+def _lua_filter(source: str) -> Config:
+    return _extension("filters.http.lua", "filters.http.lua.v3.Lua", default_source_code={"inline_string": source})
+
+
+def _close_if_application_is_gone() -> Config:
+    """Return the settings that add ``Connection: close`` to Envoy's own 503.
+
+    The client then connects again, and can be refused or reach another pod.
+    """
+    is_gone = {"response_flag_filter": {"flags": list(APPLICATION_GONE_FLAGS)}}
+    return {"mappers": [{"filter": is_gone, "headers_to_add": [_set_header("connection", "close")]}]}
 
 
 def _repeat_guard() -> list[Config]:
@@ -129,7 +176,7 @@ def _repeat_guard() -> list[Config]:
     mutation_filter = "filters.http.header_mutation"
     return [
         _extension(mutation_filter, f"{mutation_filter}.v3.HeaderMutation", mutations=mutations),
-        _extension("filters.http.lua", "filters.http.lua.v3.Lua", default_source_code={"inline_string": REPEAT_GUARD}),
+        _lua_filter(REPEAT_GUARD),
         _extension("filters.http.upstream_codec", "filters.http.upstream_codec.v3.UpstreamCodec"),
     ]
 
@@ -152,19 +199,18 @@ def _save_client_headers() -> Config:
     return _extension(name, f"{name}.v3.HeaderMutation", mutations=mutations)
 
 
-def _route_config(cluster: str) -> Config:
+def _route_config(cluster: str, *, translates: bool) -> Config:
     def route(match: Config, name: str, **action: object) -> Config:
         return {"match": match, "route": {"cluster": name, "timeout": NO_TIMEOUT, **action}}
 
     any_path = {"prefix": ""}
     from_http2 = any_path | {"headers": [{"name": VERSION_HEADER, "string_match": {"exact": "HTTP/2"}}]}
     one_retry = {"retry_on": "reset", "num_retries": 1, "retry_back_off": {"base_interval": "0.001s"}}
-    routes = [
-        route(from_http2 | {"grpc": {}}, f"{cluster}-http2"),
-        route(from_http2, f"{cluster}-either", retry_policy=one_retry),
-        route(any_path, cluster),
-        route({"connect_matcher": {}}, cluster),
-    ]
+    routes = []
+    if translates:
+        routes.append(route(from_http2 | {"grpc": {}}, f"{cluster}-http2"))
+        routes.append(route(from_http2, f"{cluster}-either", retry_policy=one_retry))
+    routes += [route(any_path, cluster), route({"connect_matcher": {}}, cluster)]
     host = {
         "name": "inbound",
         "domains": ["*"],

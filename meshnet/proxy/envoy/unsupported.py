@@ -163,7 +163,7 @@ def _udp_warnings(spec: Spec, options: EnvoyOptions) -> Iterator[str]:
 
 
 def _inbound_warnings(inbound: Inbound, options: EnvoyOptions) -> Iterator[str]:
-    http_ports = {declared.port for declared in options.declared if declared.protocol == "http"}
+    http_ports = {declared.port for declared in options.declared if declared.is_http}
     for declared in options.declared:
         if remedy := _how_to_intercept(inbound, declared.port):
             yield f"--{declared.protocol} {declared.port} has no effect: the port is not intercepted; {remedy}"
@@ -175,7 +175,7 @@ def _inbound_warnings(inbound: Inbound, options: EnvoyOptions) -> Iterator[str]:
     ):
         yield (
             "inbound.clientAddress has no effect on intercepted ports without --http: Envoy reads no headers there; "
-            "list the HTTP ports in inbound.ports and pass each to --http, or use proxy-protocol"
+            "list the HTTP ports in inbound.ports and pass each to --http or --http2, or use proxy-protocol"
         )
     if inbound.client_address == "proxy-protocol":
         for family in {cidr.family for cidr in inbound.trusted_peers} - set(options.settings.families):

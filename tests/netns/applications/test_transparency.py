@@ -4,110 +4,33 @@ import json
 import re
 import shutil
 import sys
-import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-import meshnet
-from meshnet.cli.commands.envoy import envoy
-from meshnet.lab.testbed.installed import envoy_binary
-from tests.netns.rigging.commands import MESHNET, as_user
+from tests.netns.applications.sites import bracketed
+from tests.netns.rigging.commands import as_user
 from tests.netns.rigging.pods import CLIENT, POD, REMOTE
-from tests.running import background, output_of
+from tests.running import output_of
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("envoy", "nginx", "haproxy", "curl")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("envoy", "nginx", "haproxy", "curl"),
+    pytest.mark.parametrize("family", [4, 6]),
+]
 
 WEB = (sys.executable, str(Path(__file__).with_name("web.py")))
 WEB_PORTS = (8080, 8081, 8082, 8083)
 HTTP1_ROWS = ("HTTP/1.0", "HTTP/1.1", "headers", "nginx in front", "upload", "events", "upgrade", "WebSocket")
 HTTP2_ROWS = ("HTTP/2", "HTTP/2 upload", "gRPC")
-BALANCER = REMOTE[4]
 NOBODY = as_user(65534)
-
-
-class Site(ExitStack):
-    """A pod with its servers. ``host`` is where clients connect: the pod, or a balancer in the client's namespace."""
-
-    def __init__(self, pod):
-        super().__init__()
-        self.pod = pod
-        self.host = POD[4]
-        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self.folder.chmod(0o777)
-        output_of(["ip", "link", "set", "lo", "up"], namespace=pod.client)
-
-    def write(self, name, text):
-        (self.folder / name).write_text(text)
-        return str(self.folder / name)
-
-    def start(self, argv, *ports, namespace=None, stack=None):
-        """Start a server, wait until it listens, and return its log."""
-        namespace = namespace or self.pod.pod
-        log = self.folder / f"{ports[0]}-{namespace.ref.text}.log"
-        process = (stack or self).enter_context(background(argv, namespace=namespace, log=log, cwd=self.folder))
-
-        def listens():
-            sockets = output_of(["ss", "-Hltn"], namespace=namespace)
-            return all(f":{port} " in sockets for port in ports)
-
-        wait_until(listens, process=process, explain=log.read_text)
-        return log
-
-    def ask(self, *argv, **options):
-        return output_of(argv, namespace=self.pod.client, **options).strip()
-
-    def start_nginx(self, server, port, **options):
-        paths = "".join(
-            f"{kind}_temp_path {self.folder};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        )
-        text = (
-            f"daemon off; master_process off; pid {port}.pid; events {{}} http {{ access_log off; {paths} {server} }}"
-        )
-        self.start(
-            ["nginx", "-p", self.folder, "-e", "stderr", "-c", self.write(f"{port}.conf", text)], port, **options
-        )
-
-    def intercept(self, proxy, way, ports):
-        inbound = {"refuseClosedPorts": True}
-        if way != "connection":
-            inbound |= {"clientAddress": way, "trustedPeers": [BALANCER]}
-            self._start_balancer(ports, "send-proxy-v2" if way == "proxy-protocol" else "")
-        document = {"apiVersion": "meshnet/v1", "kind": "Interception", "families": ["ipv4"], "inbound": inbound}
-        spec = self.write("spec.json", json.dumps(document))
-        meshnet.apply(spec, netns=self.pod.name)
-        if proxy == "embedded":
-            self.start([*MESHNET, "sidecar", spec], 15006)
-            return
-        flags = [] if proxy == "envoy" else [f"--http={port}" for port in ports]
-        flags += ["--address-header=x-forwarded-for"] if proxy == "envoy --http, adding the header" else []
-        config = CliRunner().invoke(envoy, [spec, *flags], catch_exceptions=False).stdout
-        user = as_user(1337, "--inh-caps=+net_admin", "--ambient-caps=+net_admin")
-        self.start(
-            [*user, envoy_binary(), "--disable-hot-restart", "--concurrency", "1", "--config-yaml", config], 15006
-        )
-
-    def _start_balancer(self, ports, header):
-        lines = ["global", "maxconn 100", "nbthread 1", "defaults", "mode tcp", f"source {BALANCER}"]
-        for port in ports:
-            lines += [f"listen p{port}", f"bind {CLIENT[4]}:{port}", f"server pod {POD[4]}:{port} {header}"]
-        config = self.write("haproxy.cfg", "\n".join([*lines, ""]))
-        self.start(["haproxy", "-db", "-f", config], *ports, namespace=self.pod.client)
-        self.host = CLIENT[4]
-
-
-@pytest.fixture
-def site(pod):
-    with Site(pod) as stack:
-        yield stack
 
 
 def ask_web(site, rows):
     with ExitStack() as stack:
-        front = f"server {{ listen 127.0.0.1:8090; location / {{ proxy_pass http://{site.host}:8080; }} }}"
+        front = f"server {{ listen 127.0.0.1:8090; location / {{ proxy_pass http://{bracketed(site.host)}:8080; }} }}"
         site.start_nginx(front, 8090, namespace=site.pod.client, stack=stack)
         return json.loads(site.ask(*WEB, site.host, *rows))
 
@@ -122,7 +45,10 @@ def long(*values):
     [
         ("envoy --http", "connection"),
         ("envoy --http", "x-forwarded-for"),
+        ("envoy --http2", "connection"),
         ("embedded", "x-forwarded-for"),
+        long("envoy --http2", "x-forwarded-for"),
+        long("envoy --http2", "proxy-protocol"),
         long("envoy --http", "proxy-protocol"),
         long("envoy --http, adding the header", "connection"),
         long("envoy", "connection"),
@@ -131,18 +57,23 @@ def long(*values):
         long("embedded", "proxy-protocol"),
     ],
 )
-def test_http(site, proxy, way):
-    site.start([*WEB, "serve"], *WEB_PORTS[:3])
+def test_http(site, proxy, way, family):
+    proxy, _, adds_header = proxy.partition(", ")
+    client = CLIENT[family]
+    site.start([*WEB, "serve", POD[family]], *WEB_PORTS[:3])
     uploads = f"location /put {{ root {site.folder}; dav_methods PUT; create_full_put_path on; }}"
     pages = f"add_header X-Peer $remote_addr; location = / {{ return 200 hello; }} {uploads}"
-    site.start_nginx(f"server {{ listen 8083 http2; {pages} }}", 8083)
+    site.start_nginx(f"server {{ listen {bracketed(site.host)}:8083 http2; {pages} }}", 8083)
     expected = ask_web(site, (*HTTP1_ROWS, *HTTP2_ROWS))
-    assert {address for _, address in expected.values()} == {CLIENT[4]}, expected
+    assert {address for _, address in expected.values()} == {client}, expected
     if (proxy, way) == ("embedded", "x-forwarded-for"):  # it reads the header only in HTTP/1
-        expected |= {row: [expected[row][0], BALANCER] for row in HTTP2_ROWS}
-    if "--http" in proxy:  # Envoy also serves HTTP/2 for an HTTP/1 server, and repeats no request
-        expected |= {"translated": ["/200", CLIENT[4]], "crash": ["1200", CLIENT[4]]}
-    site.intercept(proxy, way, WEB_PORTS)
+        expected |= {row: [expected[row][0], REMOTE[family]] for row in HTTP2_ROWS}
+    if proxy == "envoy --http":  # Envoy also serves HTTP/2 for an HTTP/1 server, and repeats no request
+        expected |= {"translated": ["/200", client], "crash": ["1200", client]}
+    if proxy == "envoy --http2":  # the HTTP/1 server gets the client's HTTP/2, once
+        expected |= {"crash": ["1200", client]}
+    flags = ["--address-header=x-forwarded-for"] if adds_header else []
+    site.intercept(proxy, way, WEB_PORTS, *flags)
     assert ask_web(site, expected) == expected
 
 
@@ -153,16 +84,17 @@ def tls(site):
     options = ("-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=shop", "-keyout", "key", "-out", "cert")
     site.ask("openssl", "req", *options, cwd=site.folder)
     keys = "ssl_certificate cert; ssl_certificate_key key;"
-    site.start_nginx(f"server {{ listen 8443 ssl http2; {keys} return 200 '$server_protocol $remote_addr'; }}", 8443)
+    listen = f"listen {bracketed(site.host)}:8443 ssl http2;"
+    site.start_nginx(f"server {{ {listen} {keys} return 200 '$server_protocol $remote_addr'; }}", 8443)
     curl = ("curl", "--noproxy", "*", "-sm", "30", "--cacert", str(site.folder / "cert"))
-    return lambda: site.ask(*curl, "--connect-to", f"::{site.host}:", "https://shop:8443/").split()
+    return lambda: site.ask(*curl, "--connect-to", f"::{bracketed(site.host)}:", "https://shop:8443/").split()
 
 
 def postgresql(site):
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
     site.ask(*NOBODY, programs / "initdb", "--no-sync", "-U", "test", "-D", "data", cwd=site.folder)
-    site.write("data/pg_hba.conf", "host all all 0.0.0.0/0 trust\n")
-    log = site.start([*NOBODY, programs / "postgres", "-D", "data", "-h", "0.0.0.0", "-k", ""], 5432)
+    site.write("data/pg_hba.conf", "host all all all trust\n")
+    log = site.start([*NOBODY, programs / "postgres", "-D", "data", "-h", site.host, "-k", ""], 5432)
     site.callback(site.ask, *NOBODY, programs / "pg_ctl", "stop", "-D", "data", cwd=site.folder)
     wait_until(lambda: "ready to accept" in log.read_text())
     query = "select md5(repeat('x', 100000)), host(inet_client_addr())"
@@ -174,7 +106,7 @@ def mariadb(site):
     site.ask(*NOBODY, "mariadb-install-db", *options, cwd=site.folder)
     users = site.write("users.sql", "create user test;\n")
     site.start([*NOBODY, "mariadbd", *options, f"--init-file={users}", f"--socket={site.folder}/socket"], 3306)
-    query = "select md5(repeat('x', 100000)), substring_index(host, ':', 1) "
+    query = "select md5(repeat('x', 100000)), regexp_replace(host, ':[0-9]+$', '') "
     query += "from information_schema.processlist where id = connection_id()"
     return lambda: site.ask("mariadb", "--no-defaults", "-utest", "-h", site.host, "-Nse", query).split()
 
@@ -182,7 +114,7 @@ def mariadb(site):
 def redis_replication(site):
     redis = ("redis-server", "--save", "", "--protected-mode", "no", "--repl-diskless-sync-delay", "0")
     site.start(redis, 6379)
-    site.ask("redis-cli", "-h", POD[4], "set", "key", "value")
+    site.ask("redis-cli", "-h", site.host, "set", "key", "value")
 
     def replicate():
         with ExitStack() as stack:
@@ -219,9 +151,9 @@ def ssh(site):
         pytest.param(ssh, 22, marks=pytest.mark.needs("sshd", "ssh")),
     ],
 )
-def test_other_protocols(site, start, port, proxy, way):
+def test_other_protocols(site, start, port, proxy, way, family):
     ask = start(site)
     result, address = ask()
-    assert result and address == CLIENT[4]
+    assert result and address == CLIENT[family]
     site.intercept(proxy, way, [port])
     assert ask() == [result, address]

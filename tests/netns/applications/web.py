@@ -1,4 +1,4 @@
-"""Web servers and their clients: ``web.py serve``, or ``web.py HOST ROW...``.
+"""Web servers and their clients: ``web.py serve HOST``, or ``web.py HOST ROW...``.
 
 Each client returns what it got, and the address that its server saw. Every request names the client in
 X-Forwarded-For, as a load balancer would.
@@ -10,21 +10,35 @@ import http.server
 import json
 import os
 import socket
+import socketserver
 import subprocess
 import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import unquote, urlsplit
 
 import grpc
 from websockets.sync.client import connect
 from websockets.sync.server import serve
 
 HTTP1_PORT, WEBSOCKET_PORT, GRPC_PORT, HTTP2_PORT, FRONT_PORT = 8080, 8081, 8082, 8083, 8090
-CLIENT = "10.77.0.1"
+IS_IPV6 = ":" in sys.argv[2 if sys.argv[1] == "serve" else 1]
+CLIENT = "fd77::1" if IS_IPV6 else "10.77.0.1"
 FORWARDED = {"X-Forwarded-For": CLIENT}
 SECONDS = 30
 UPLOAD = bytes(range(256)) * 32768
+
+
+class Server(http.server.ThreadingHTTPServer):
+    address_family = socket.AF_INET6 if IS_IPV6 else socket.AF_INET
+
+    def server_bind(self):
+        socketserver.TCPServer.server_bind(self)  # without the reverse lookup, which nothing would answer
+
+
+def authority(host, port):
+    return f"[{host}]:{port}" if IS_IPV6 else f"{host}:{port}"
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -83,19 +97,21 @@ def echo_messages(websocket):
 
 
 def echo_stream(requests, context):
-    yield context.peer().split(":")[1].encode()
+    _, _, peer = unquote(context.peer()).partition(":")
+    yield urlsplit(f"//{peer}").hostname.encode()
     yield from requests
     context.abort(grpc.StatusCode.OUT_OF_RANGE, "in the trailers")
 
 
-def run_servers():
+def run_servers(host):
     server = grpc.server(ThreadPoolExecutor(2))
     methods = {"Echo": grpc.stream_stream_rpc_method_handler(echo_stream)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test", methods)])
-    server.add_insecure_port(f"10.77.0.2:{GRPC_PORT}")
+    server.add_insecure_port(authority(host, GRPC_PORT))
     server.start()
-    threading.Thread(target=serve(echo_messages, "0.0.0.0", WEBSOCKET_PORT).serve_forever).start()
-    http.server.ThreadingHTTPServer(("0.0.0.0", HTTP1_PORT), Handler).serve_forever()
+    listener = socket.create_server((host, WEBSOCKET_PORT), family=Server.address_family)
+    threading.Thread(target=serve(echo_messages, sock=listener).serve_forever).start()
+    Server((host, HTTP1_PORT), Handler).serve_forever()
 
 
 def start_request(host, path, method="GET", body=None, headers=None, port=HTTP1_PORT):
@@ -113,7 +129,7 @@ def request(*arguments, **options):
 
 def curl(host, port, path, *options):
     argv = ["curl", "--noproxy", "*", "-sm", str(SECONDS), "-H", f"X-Forwarded-For: {CLIENT}", *options]
-    argv += ["-w", "%{http_code}\n%header{x-peer}", f"http://{host}:{port}{path}"]
+    argv += ["-w", "%{http_code}\n%header{x-peer}", f"http://{authority(host, port)}{path}"]
     return subprocess.run(argv, capture_output=True, text=True, check=False).stdout.rsplit("\n", 1)
 
 
@@ -142,7 +158,7 @@ def upgrade(host):
 
 
 def websocket(host):
-    with connect(f"ws://{host}:{WEBSOCKET_PORT}/", additional_headers=FORWARDED, proxy=None) as connection:
+    with connect(f"ws://{authority(host, WEBSOCKET_PORT)}/", additional_headers=FORWARDED, proxy=None) as connection:
         peer = connection.recv(SECONDS)
         connection.send("hello")
         return connection.recv(SECONDS), peer
@@ -150,7 +166,7 @@ def websocket(host):
 
 def grpc_stream(host):
     messages = []
-    with grpc.insecure_channel(f"{host}:{GRPC_PORT}", [("grpc.enable_http_proxy", 0)]) as channel:
+    with grpc.insecure_channel(authority(host, GRPC_PORT), [("grpc.enable_http_proxy", 0)]) as channel:
         call = channel.stream_stream("/test/Echo")
         try:
             for message in call(iter([b"a", b"b"]), timeout=SECONDS, metadata=[("x-forwarded-for", CLIENT)]):
@@ -185,5 +201,5 @@ CLIENTS = {
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        run_servers()
+        run_servers(sys.argv[2])
     print(json.dumps({row: CLIENTS[row](sys.argv[1]) for row in sys.argv[2:]}))

@@ -174,6 +174,7 @@ SETTINGS = {
     "spec": "",
     "envoy": "--envoy=e",
     "http": "--http=81 --http=80",
+    "http2": "--http2=82",
     "tcp": "--tcp=22",
     "bind-to-lo": "--no-bind-to-lo",
     "cni": "--cni",
@@ -182,7 +183,7 @@ SETTINGS = {
     "memory-limit": "--memory-limit=1Gi",
     "max-connections": "--max-connections=9",
 }
-SPEC = "inbound: {ports: [22, 80, 81, 15021], excludePorts: []}\noutbound: {excludePorts: [5]}"
+SPEC = "inbound: {ports: [22, 80, 81, 82, 15021], excludePorts: []}\noutbound: {excludePorts: [5]}"
 
 
 @pytest.mark.slow
@@ -193,7 +194,7 @@ def test_each_option_is_kept_until_it_is_reset(inject, name):
         manifest = app(readinessProbe={"httpGet": {"port": 80}})
         return inject(manifest, "--image=m", *flags, spec=None if "spec" in omitted else SPEC, warning=None)
 
-    omitted = {"all": NAMES, "envoy": ("envoy", "http", "tcp", "bind-to-lo")}.get(name, (name,))
+    omitted = {"all": NAMES, "envoy": ("envoy", "http", "http2", "tcp", "bind-to-lo")}.get(name, (name,))
     assert inject(fresh(*omitted), warning=None) == fresh(*omitted)
     assert inject(fresh(), "--image=m", "--reset", name, warning=None) == fresh(*omitted)
 
@@ -202,6 +203,13 @@ def test_a_new_flag_replaces_only_its_own_option(inject):
     first = inject(app(), "--image=m", "--envoy=e", "--http=80", "--tcp=22", "--cni", *BALANCER)
     flags = ("--image=n", "--no-cni", "--http=22", "--proxy-protocol=10.9.0.0/16")
     assert inject(first, *flags) == inject(app(), "--envoy=e", *flags)
+
+
+@pytest.mark.parametrize(("old", "new"), [("--http", "--http2"), ("--http2", "--http"), ("--http2", "--tcp")])
+def test_a_port_moves_to_another_protocol(inject, old, new):
+    first = inject(app(), "--image=m", "--envoy=e", f"{old}=80", "--http2=81")
+    kept = ["--http2=81"] if new != "--http2" else []  # a flag replaces its earlier list
+    assert inject(first, f"{new}=80") == inject(app(), "--image=m", "--envoy=e", f"{new}=80", *kept)
 
 
 def test_a_new_image_leaves_a_restricted_pod_restricted(inject):

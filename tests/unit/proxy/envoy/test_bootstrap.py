@@ -105,6 +105,8 @@ def test_conflicting_options_are_rejected() -> None:
         lambda: EnvoyOptions(Settings(), (DeclaredPort(80, "tcp"),), address_header="x-forwarded-for"),
         lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80, "tcp"),))),
         lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80),), address_header="x-forwarded-for")),
+        lambda: build_bootstrap(EnvoyOptions(FORWARDED, (DeclaredPort(80),), address_header="proxy-protocol")),
+        lambda: EnvoyOptions(Settings(), (DeclaredPort(80), DeclaredPort(80, "http2"))),
     ):
         with pytest.raises(InvalidValue):
             build()
@@ -154,7 +156,7 @@ def test_envoy_accepts_the_bootstrap_of_each_case(path: Path, tmp_path: Path) ->
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
 def test_envoy_accepts_every_client_header(address_header: Any, connect_to: Any, tmp_path: Path) -> None:
     declared = (
-        (DeclaredPort(80), DeclaredPort(8080))
+        (DeclaredPort(80), DeclaredPort(8080, "http2"))
         if address_header == "x-forwarded-for"
         else (DeclaredPort(80), DeclaredPort(2181, "tcp"))
     )
