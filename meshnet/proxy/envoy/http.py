@@ -65,7 +65,7 @@ REPEAT_GUARD = (
 )
 """Ends a second attempt if the first received no bytes. The application may then have run the request and crashed."""
 
-PASS_ON_CLOSE = (
+FORWARD_CLOSE = (
     "function envoy_on_response(response) "
     "local options = response:headers():get('connection') "
     "if options and (',' .. options:lower() .. ','):find('[,%s]close[,%s]') then "
@@ -95,7 +95,7 @@ def http_filter(
         "skip_xff_append": not append_xff,
         "access_log": [access_logger(access_log)],
         "route_config": _route_config(cluster, translates=translates),
-        "http_filters": [_lua_filter(PASS_ON_CLOSE), router],
+        "http_filters": [_lua_filter(FORWARD_CLOSE), router],
         "local_reply_config": _close_if_application_is_gone(),
         "early_header_mutation_extensions": [_save_client_headers()],
         "upgrade_configs": [{"upgrade_type": "websocket"}, {"upgrade_type": "CONNECT"}],

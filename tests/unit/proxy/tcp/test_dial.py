@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshnet.core.model.spec import ConnectTo
 
 CLIENT, POD = Endpoint("10.0.0.20", 4000), Endpoint("10.0.0.10", 80)
-CLIENT6, POD6 = Endpoint("fe80::20", 4000, 2), Endpoint("fe80::10", 80, 2)
+CLIENT6, POD6 = Endpoint("fd00::20", 4000), Endpoint("fd00::10", 80)
 
 
 def test_upstream_params_for_each_mode() -> None:
@@ -28,8 +28,10 @@ def test_upstream_params_for_each_mode() -> None:
         "inbound", POD, Endpoint("10.0.0.20", 0), mark=5, transparent=True
     )
     assert upstream_params(original_source, "inbound", CLIENT6, POD6) == UpstreamParams(
-        "inbound", POD6, Endpoint("fe80::20", 0, 2), mark=5, transparent=True
+        "inbound", POD6, Endpoint("fd00::20", 0), mark=5, transparent=True
     )
+    link_local = upstream_params(original_source, "inbound", Endpoint("fe80::20", 4000, 2), Endpoint("fe80::10", 80, 2))
+    assert link_local == UpstreamParams("inbound", Endpoint("fe80::10", 80, 1), Endpoint("::6", 0), mark=5)
     assert upstream_params(original_source, "outbound", CLIENT, POD) == UpstreamParams("outbound", POD, mark=6)
     passthrough = replace(original_source, original_source=False)
     assert upstream_params(passthrough, "inbound", CLIENT, POD) == UpstreamParams(
