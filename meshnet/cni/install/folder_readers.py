@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 from collections.abc import Iterator, Sequence
 
 from meshnet.cni.install.node_files import file_fingerprint, list_directory
 from meshnet.cni.install.paths import NodePaths, resolve_links
 from meshnet.cni.install.runtimes import CONTAINERD, CRIO
 
-LIBCNI_KEY = b"loadOnlyInlinedPlugins"
+LIBCNI_KEY = re.compile(rb"loadOnlyInlinedPlugins")
 CHUNK_BYTES = 1 << 20
 
 PROGRAMS = {CONTAINERD: "containerd", CRIO: "crio"}
@@ -25,8 +26,8 @@ BUNDLED_PROGRAM_DIRS = {
 }
 
 MULTUS_SHIM = "multus-shim"
-MULTUS_KEY = b"auxiliaryCNIChainName"
-"""Multus got this setting along with the folders. Its shim is on the node, and has the version of its daemon."""
+MULTUS_KEY = re.compile(rb"github\.com/containernetworking/cni\tv1\.(?:[3-9]|[1-9][0-9])\.")
+"""Multus has read the folder since it has used libcni 1.3. Its shim is on the node, and lists the daemon's libraries."""
 
 Fingerprint = tuple[int, ...]
 
@@ -81,7 +82,7 @@ def _running(root: str, program: str) -> Iterator[str]:
             yield f"{process}/exe"
 
 
-def _contains(path: str, key: bytes) -> bool:
+def _contains(path: str, key: re.Pattern[bytes]) -> bool:
     """Return whether a file has the key, or False if it is unreadable. Each version of a file is read once."""
     try:
         return os.path.isfile(path) and _search(path, key, file_fingerprint(path))
@@ -90,12 +91,12 @@ def _contains(path: str, key: bytes) -> bool:
 
 
 @functools.lru_cache(maxsize=16)
-def _search(path: str, key: bytes, fingerprint: Fingerprint) -> bool:
+def _search(path: str, key: re.Pattern[bytes], fingerprint: Fingerprint) -> bool:
     del fingerprint  # it only keys the cache
     with open(path, "rb") as file:
         tail = b""
         while chunk := file.read(CHUNK_BYTES):
-            if key in tail + chunk:
+            if key.search(tail + chunk):
                 return True
-            tail = chunk[-len(key) :]
+            tail = chunk[-len(key.pattern) :]
     return False

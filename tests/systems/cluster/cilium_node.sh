@@ -33,4 +33,5 @@ if [ "$(stat -c %i $CGROUPS)" != "$(cat /var/cgroup2-id)" ]; then
   exit 1
 fi
 echo $$ >/run/cilium-agent.pid
-K8S_NODE_NAME=$(uname -n) exec /share/cilium/cilium-agent --config-dir=/etc/cilium --k8s-kubeconfig-path="$KUBECONFIG" --enable-gops=false
+# As in its container, TMPDIR is on another file system. containerd 2.1 doesn't notice a network that is moved in from there.
+TMPDIR=/run K8S_NODE_NAME=$(uname -n) exec /share/cilium/cilium-agent --config-dir=/etc/cilium --k8s-kubeconfig-path="$KUBECONFIG" --enable-gops=false

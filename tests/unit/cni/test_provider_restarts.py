@@ -117,7 +117,7 @@ def test_multus_is_pointed_back_at_the_original(node, named, has_copy):
 @both_runtimes
 def test_nothing_changes_while_the_main_network_of_multus_is_absent(node):
     node.put("00-multus.conf", multus(ORIGINAL))
-    (node.bin_dir / "multus-shim").write_text("auxiliaryCNIChainName")
+    (node.bin_dir / "multus-shim").write_text("dep\tgithub.com/containernetworking/cni\tv1.3.0")
     assert node.poll() and node.original.read_text() == CONFLIST
     node.original.unlink()
     before = node.content()
