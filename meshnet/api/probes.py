@@ -26,6 +26,7 @@ from meshnet.diagnosis.pod import PodSettings
 from meshnet.host.user_files import File, SpecInput
 from meshnet.probe import trace as tracing
 from meshnet.probe.alignment import align
+from meshnet.probe.connect.endpoints import ApplicationPort, Destination, as_destinations, as_ports
 from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import Verification, combine
 from meshnet.probe.trace import LivePacket, TraceResult
@@ -44,7 +45,8 @@ def verify(
     peer: File | None = None,
     backend: Backend = "auto",
     progress: Callable[[int, int], None] = lambda *_: None,
-    connect: int | Iterable[int] = (),
+    connect: int | str | Iterable[int | str] = (),
+    reach: str | Iterable[str] = (),
 ) -> Verification:
     """Return whether a namespace's rules, and the programs that run there, follow the spec.
 
@@ -54,8 +56,11 @@ def verify(
 
     ``connect`` is a port of the application, or several. Each gets a few real connections, directly and through
     the running proxy. One outbound connection and one DNS query then go through the proxy to made-up servers.
+    With a path, as in "8080/healthz", the answer must have an HTTP status below 400.
 
-        result = meshnet.verify(netns="pod", connect=8080)
+    ``reach`` is a real server as "HOST:PORT", or several. The pod must reach each, directly and through the proxy.
+
+        result = meshnet.verify(netns="pod", connect="8080/healthz", reach="db:5432")
         assert result, result.answer
     """
     pid = with_container(netns, pid, container)
@@ -63,9 +68,10 @@ def verify(
     finder = SpecFinder(spec, pod)
     progress = as_callback("progress", progress)
     peer = _as_peer(peer)
-    ports = _as_ports(connect)
+    ports = as_ports(connect)
+    destinations = as_destinations(reach)
     with Session(as_namespace_ref(netns, pid), backend) as session, _open_peer(peer) as peer_namespace:
-        return verify_session(session, finder.find(session), peer_namespace, progress, ports)
+        return verify_session(session, finder.find(session), peer_namespace, progress, ports, destinations)
 
 
 def verify_session(
@@ -73,15 +79,17 @@ def verify_session(
     known: KnownSpecs,
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
-    ports: tuple[int, ...] = (),
+    ports: Iterable[int | ApplicationPort] = (),
+    destinations: tuple[Destination, ...] = (),
 ) -> Verification:
     """Verify each spec in an open session, and return one result. Each of ``ports`` gets real connections."""
-    if ports and not any(isinstance(spec, Spec) for spec in known.specs):
+    named = as_ports(map(str, ports))
+    if (named or destinations) and not any(isinstance(spec, Spec) for spec in known.specs):
         raise UsageError(
-            "--connect tests a pod's sidecar, and a Host spec has none",
+            f"{'--connect' if named else '--reach'} tests a pod's sidecar, and a Host spec has none",
             hint="remove it; `meshnet doctor --from CLIENT --to SERVER --watch 10` follows a real connection",
         )
-    verifiers = (Verifier(session, spec, peer, progress, ports, known.origin) for spec in known.specs)
+    verifiers = (Verifier(session, spec, peer, progress, named, known.origin, destinations) for spec in known.specs)
     result = combine({verifier.spec.name: verifier.run() for verifier in verifiers})
     return replace(result, spec_origin=known.origin, notices=(*known.notices, *result.notices))
 
@@ -206,13 +214,6 @@ def _open_for_tracing(netns: File | None, pid: int | None) -> Namespace:
     ref = as_namespace_ref(netns, pid)
     require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
     return open_namespace(ref)
-
-
-def _as_ports(connect: int | Iterable[int]) -> tuple[int, ...]:
-    ports = (connect,) if isinstance(connect, int) else arguments.as_tuple("connect", connect)
-    for port in ports:
-        arguments.check_number("connect", port, arguments.PORTS)
-    return tuple(dict.fromkeys(ports))
 
 
 def _as_peer(peer: File | None) -> str | None:

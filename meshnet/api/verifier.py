@@ -22,6 +22,7 @@ from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.reconciler.session import Session
 from meshnet.host.probe_counts import record_probes
+from meshnet.probe.connect.endpoints import ApplicationPort, Destination
 from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import Verification, merge
 from meshnet.probe.stage_results import StageResult, Status
@@ -42,8 +43,8 @@ def _make_connections(target: Target) -> Verification:
     spec = target.subject.interception
     if spec is None:
         raise CannotRun("the spec is not a sidecar's")
-    if not target.ports:
-        raise CannotRun("no port is named with --connect")
+    if not (target.ports or target.destinations):
+        raise CannotRun("neither --connect nor --reach is given")
     from meshnet.api.verify_stages.connections import make_connections
 
     return make_connections(target, spec)
@@ -65,13 +66,14 @@ class Verifier:
     spec: AnySpec
     peer: Namespace | None
     progress: Callable[[int, int], None]
-    ports: tuple[int, ...] = ()
+    ports: tuple[ApplicationPort, ...] = ()
     origin: SpecOrigin = SpecOrigin.ARGUMENT
+    destinations: tuple[Destination, ...] = ()
 
     def run(self) -> Verification:
         with using_ids_of(self.session.namespace):
             spec = as_its_writer_read_it(self.session, self.spec)
-            target = Target(self.session, spec, self.origin, self.peer, self.progress, self.ports)
+            target = Target(self.session, spec, self.origin, self.peer, self.progress, self.ports, self.destinations)
             parts = [_run_stage(name, target) for name in STAGES]
         record_probes(self.session, target.counters_before)
         result = merge(Verification(backend=self.session.backend, notices=tuple(target.notices)), *parts)

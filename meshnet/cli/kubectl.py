@@ -23,6 +23,7 @@ from meshnet.kube.plugin.journey import Cluster
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.nodes import NodeResult, NodeScan
 from meshnet.kube.plugin.service import read_service
+from meshnet.probe.connect.endpoints import as_destinations, as_ports
 
 FLAGS = {
     "context": "The kubeconfig context to use.",
@@ -92,6 +93,12 @@ def plugin() -> None:
 @click.option("--strict", is_flag=True, help="Exit with code 1 on warnings too, or if anything could not be seen.")
 @click.option("-v", "--verbose", is_flag=True, help="Also show harmless findings, and name every affected pod.")
 @click.option("--verify", is_flag=True, help="Also send probes in each pod of a mesh. The image needs scapy.")
+@click.option(
+    "--connect", metavar="PORT[/PATH]", multiple=True, help="With --verify, connect to this port of each pod."
+)
+@click.option(
+    "--reach", metavar="HOST:PORT", multiple=True, help="With --verify, connect from each pod to this server."
+)
 @cluster_options
 def doctor(
     references: tuple[str, ...],
@@ -100,6 +107,8 @@ def doctor(
     strict: bool,
     verbose: bool,
     verify: bool,
+    connect: tuple[str, ...],
+    reach: tuple[str, ...],
     **options: Any,
 ) -> int:
     """Show each pod's mesh, its state, and the client address that its application sees.
@@ -117,10 +126,15 @@ def doctor(
         raise UsageError("a name cannot be combined with -A", "use -n for its namespace")
     if selector and any("/" not in name or name.startswith(("po/", "pod/", "pods/")) for name in references):
         raise UsageError("a pod's name cannot be combined with -l", "use only one of them")
+    if (connect or reach) and not verify:
+        raise UsageError("--connect and --reach need --verify", "add --verify")
+    ports = tuple(map(str, as_ports(connect)))
+    servers = tuple(map(str, as_destinations(reach)))
     kubectl = _connect(options)
     namespace = "" if all_namespaces else options["namespace"] or kubectl.default_namespace
     survey = Survey(kubectl, namespace, references, selector, _warn, with_specs=verify)
-    if not _scan(kubectl, survey.subjects, survey.add, options, pod_specs=survey.specs if verify else None):
+    pod_specs = survey.specs if verify else None
+    if not _scan(kubectl, survey.subjects, survey.add, options, pod_specs=pod_specs, connect=ports, reach=servers):
         return EXIT_OK
     is_json = options["output_format"] == "json"
     report = survey.report
@@ -195,11 +209,15 @@ def _scan(
     *,
     snapshots: bool = False,
     pod_specs: dict[str, str] | None = None,
+    connect: tuple[str, ...] = (),
+    reach: tuple[str, ...] = (),
 ) -> bool:
     """Pass each node's result to ``add``. With --dry-run, print the Jobs instead and return False."""
     values = (options[name] for name in ("image", "job_namespace", "image_pull_secret", "timeout", "parallel"))
     image, namespace, secrets, seconds, parallel = values
-    settings = JobSettings(image, namespace, secrets, seconds, parallel, snapshots, pod_specs=pod_specs)
+    settings = JobSettings(
+        image, namespace, secrets, seconds, parallel, snapshots, pod_specs=pod_specs, connect=connect, reach=reach
+    )
     scan = NodeScan(kubectl, settings, subjects, _warn)
     if options["dry_run"]:
         jobs = scan.objects()

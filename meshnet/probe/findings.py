@@ -9,7 +9,7 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.flow import Disposition, Flow
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.probe.outcome_kind import OutcomeKind, kind_of
-from meshnet.probe.stage_results import Cause, ConnectionResult, ProgramFault, StageResult, Status
+from meshnet.probe.stage_results import Cause, ConnectionResult, ProgramFault, ReachResult, StageResult, Status
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +21,7 @@ class ProbeResult:
 
     A probe that tests both directions has a ``leg``, such as "client to proxy". If it passes, ``server_sees`` is the
     client's address at the far end. If it fails, ``problem`` says which packet was lost, and where.
+    ``guess`` lists what may have caused that, unless a cause is known.
     """
 
     name: str
@@ -35,6 +36,7 @@ class ProbeResult:
     leg: str = ""
     server_sees: str = ""
     problem: str = ""
+    guess: str = ""
 
     @property
     def family(self) -> Family:
@@ -106,6 +108,7 @@ class Findings:
     ``program_faults`` has what the running programs do against the spec.
     ``attempts`` has every real connection, and ``connections`` the one that decides for each port.
     ``causes`` are settings that explain a failure, and ``doctor_command`` looks for the cause of one that has no fix.
+    ``destinations`` has a result for each real server that the caller named, in each address family.
     ``mismatch`` names a packet that a pod's rules treat differently from the spec.
     """
 
@@ -127,15 +130,19 @@ class Findings:
     attempts: tuple[ConnectionResult, ...] = ()
     causes: tuple[Cause, ...] = ()
     doctor_command: str = ""
+    destinations: tuple[ReachResult, ...] = ()
 
     def has_failures(self) -> bool:
         if self.rules_missing or self.routes_missing or self.program_faults or self.mismatch:
             return True
         if any(connection.status is Status.FAILED for connection in (*self.connections, *self.attempts)):
             return True
+        if any(destination.status is Status.FAILED for destination in self.destinations):
+            return True
         return not all(probe.ok for probe in self.probes)
 
     def passes(self) -> bool:
         """Return whether something was tested, and nothing failed."""
         has_connected = any(connection.status is Status.PASSED for connection in self.connections)
-        return (bool(self.probes) or has_connected) and not self.has_failures()
+        has_reached = any(destination.status is Status.PASSED for destination in self.destinations)
+        return (bool(self.probes) or has_connected or has_reached) and not self.has_failures()

@@ -10,7 +10,7 @@ from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.probe.findings import Findings, ProbeResult
 from meshnet.probe.legs.leg import LegKind
 from meshnet.probe.outcome_kind import OutcomeKind
-from meshnet.probe.stage_results import Cause, ConnectionResult, Path, ProgramFault, Status
+from meshnet.probe.stage_results import Cause, ConnectionResult, Path, ProgramFault, ReachResult, Status
 
 SYMPTOMS = {
     OutcomeKind.DIRECT: "traffic bypasses the proxy",
@@ -27,8 +27,13 @@ def first_line(result: Findings) -> str:
         return _describe_failure(result)
     if untested := _connections(result, Status.SKIPPED):
         return f"{_rules_claim(result)}, but port {untested[0].port} could not be tested: {untested[0].problem}"
+    for destination in result.destinations:
+        if destination.status is Status.SKIPPED:
+            return f"{_rules_claim(result)}, but {destination.destination} could not be tested: {destination.problem}"
     if result.connections:
-        return _traffic_claim(result.connections) + _untested_paths(result.attempts)
+        return "; ".join(_traffic_claims(result))
+    if result.destinations:
+        return f"{_rules_claim(result)}, and {_reach_claim(result)}"
     claim = _rules_claim(result)
     if result.has_untested_legs:
         return f"{claim}, but not all of their replies could be tested"
@@ -48,10 +53,7 @@ def format_report(result: Findings, *, verbose: bool) -> str:
         if fault is not explained[0]:  # which is the first line
             lines.append(f"failed: {fault.summary}")
         lines.append(f"        fix: {fault.fix}")
-    for connection in result.attempts or result.connections:
-        lines.append(f"{CONNECTION_LABELS[connection.status]}: {connection}")
-        if connection.fix:
-            lines.append(f"        fix: {connection.fix}")
+    lines += _connection_lines(result)
     listed = result.probes if verbose else [probe for probe in failures if not probe.leg]
     if listed:
         lines += ["", table(("flow", "", "predicted", "observed", "ok"), list(map(_row, listed))), ""]
@@ -70,6 +72,15 @@ def format_report(result: Findings, *, verbose: bool) -> str:
     return "\n".join(lines)
 
 
+def _connection_lines(result: Findings) -> Iterator[str]:
+    connections: list[ConnectionResult | ReachResult] = [*(result.attempts or result.connections), *result.destinations]
+    for connection in connections:
+        yield f"{CONNECTION_LABELS[connection.status]}: {connection}"
+        if connection.fix:
+            yield f"        fix: {connection.fix}"
+    yield from (f"not tested: a remote client, because {reason}" for reason in _without_remote_client(result))
+
+
 def _describe_failure(result: Findings) -> str:
     if result.causes:
         return result.causes[0].summary
@@ -77,10 +88,15 @@ def _describe_failure(result: Findings) -> str:
         return result.program_faults[0].summary
     probes = _failed_probes(result)
     if probes and probes[0].leg:
-        return f"{_symptom(probes[0].kind)}: from {probes[0].leg}, {probes[0].problem}"
+        return f"{_symptom(probes[0].kind)}: from {probes[0].leg}, {_describe_loss(probes[0])}"
     for connection in (*result.connections, *result.attempts):
         if connection.status is Status.FAILED:
             return f"{_symptom(connection.kind)}: {_describe_place(connection)}, {connection.problem}"
+    for destination in result.destinations:
+        if destination.status is Status.FAILED:
+            family = " over IPv6" if ":" in destination.address and destination.resolved_by else ""
+            summary = f"the pod does not reach {destination.destination}{family}"
+            return f"{summary}: in {destination.place}, {destination.problem}"
     if probes:
         return "some traffic does not go where the spec says"
     if result.mismatch and not (result.rules_missing or result.routes_missing):
@@ -90,6 +106,10 @@ def _describe_failure(result: Findings) -> str:
     if not result.probes:
         return "a rule or route is missing"
     return "the probes get through, but a rule or route is missing, so other traffic may not"
+
+
+def _describe_loss(probe: ProbeResult) -> str:
+    return f"{probe.problem}; perhaps {probe.guess}" if probe.guess else probe.problem
 
 
 def _describe_place(connection: ConnectionResult) -> str:
@@ -106,17 +126,35 @@ def _rules_claim(result: Findings) -> str:
     return "first packets go where the spec says" if result.has_untested_legs else "the rules are right"
 
 
+def _traffic_claims(result: Findings) -> Iterator[str]:
+    yield _traffic_claim(result.connections)
+    for reason in _without_remote_client(result)[:1]:
+        yield f"no remote client could be tried, because {reason}"
+    yield _reach_claim(result) if result.destinations else "nothing outside the pod was tested"
+    if names := _untested_paths(result):
+        yield f"{' and '.join(names)} could not be tested"
+
+
+def _without_remote_client(result: Findings) -> list[str]:
+    return list(dict.fromkeys(attempt.no_remote_client for attempt in result.attempts if attempt.no_remote_client))
+
+
+def _reach_claim(result: Findings) -> str:
+    return f"the pod reaches {' and '.join(dict.fromkeys(entry.destination for entry in result.destinations))}"
+
+
 def _traffic_claim(connections: Sequence[ConnectionResult]) -> str:
     ports = dict.fromkeys(map(_describe_port, connections))
     substitutes = [entry.application_saw for entry in connections if entry.application_saw != entry.client]
     return f"traffic gets through to {' and '.join(ports)}, and the application saw {_describe_address(substitutes)}"
 
 
-def _untested_paths(attempts: Sequence[ConnectionResult]) -> str:
-    passed = {attempt.path for attempt in attempts if attempt.status is Status.PASSED}
-    untested = {attempt.path for attempt in attempts} - passed
-    names = [name for path, name in OUTGOING_PATHS.items() if path in untested]
-    return f"; {' and '.join(names)} could not be tested" if names else ""
+def _untested_paths(result: Findings) -> list[str]:
+    passed = {attempt.path for attempt in result.attempts if attempt.status is Status.PASSED}
+    if any(destination.is_intercepted for destination in result.destinations):
+        passed.add(Path.OUTBOUND)
+    untested = {attempt.path for attempt in result.attempts} - passed
+    return [name for path, name in OUTGOING_PATHS.items() if path in untested]
 
 
 def _describe_port(connection: ConnectionResult) -> str:
@@ -186,7 +224,7 @@ def _row(probe: ProbeResult) -> tuple[str, ...]:
 def _failure_lines(probe: ProbeResult) -> Iterator[str]:
     if probe.leg:
         yield f"failed: {probe.leg}: {probe.flow}"
-        yield f"        {probe.problem}"
+        yield f"        {_describe_loss(probe)}"
         return
     subject = probe.name if probe.route else probe.flow
     port = f" on port {probe.port}" if probe.port else ""

@@ -71,6 +71,7 @@ def merge(*parts: Verification) -> Verification:
         program_faults=tuple(fault for part in parts for fault in part.program_faults),
         connections=tuple(connection for part in parts for connection in part.connections),
         attempts=tuple(attempt for part in parts for attempt in part.attempts),
+        destinations=tuple(destination for part in parts for destination in part.destinations),
         causes=tuple(dict.fromkeys(cause for part in parts for cause in part.causes)),
         doctor_command=next((part.doctor_command for part in parts if part.doctor_command), ""),
         mismatch=next((part.mismatch for part in parts if part.mismatch), ""),

@@ -76,6 +76,8 @@ class ConnectionResult:
     ``application_saw`` is its source at the application, or "" if it wasn't seen there.
     ``problem`` says why it failed, or why it proves nothing. There is a ``fix`` only if the cause is known.
     ``answer`` is what the client got, and ``direct_answer`` what a connection past the proxy got.
+    ``http_path`` had to get a good answer. ``stand_in`` is "server" or "resolver" if ``verify`` answered in its place.
+    ``no_remote_client`` says why the address got clients only from its own subnet.
     """
 
     port: int
@@ -89,13 +91,64 @@ class ConnectionResult:
     answer: str = ""
     direct_answer: str = ""
     path: Path = Path.INBOUND
+    http_path: str = ""
+    stand_in: str = ""
+    no_remote_client: str = ""
 
     def __str__(self) -> str:
-        ends = f"{self.client} > {join_host_port(self.address, self.port)}"
+        ends = f"{self.client} > {join_host_port(self.address, self.port)}{self.http_path}"
         if self.path is not Path.INBOUND:
             label = "DNS query" if self.path is Path.DNS else "outbound"
-            return f"{label} {ends}: {self.problem or f'the application got {self.answer}'}"
+            origin = f"a stand-in for the {self.stand_in}" if self.stand_in else "the DNS proxy itself"
+            return f"{label} {ends}: {self.problem or f'the application got {self.answer} from {origin}'}"
         if self.problem:
             return f"{ends}: {self.problem}"
         answer = f", and the client got {self.answer}" if self.answer else ""
         return f"{ends}: the application saw {self.application_saw}{answer}"
+
+
+class Step(StrEnum):
+    """The steps on the way to a real server, in the order in which they are tested."""
+
+    LOOKUP = "lookup"
+    NETWORK = "network"
+    PROXY = "proxy"
+
+
+@dataclass(frozen=True, slots=True)
+class ReachResult:
+    """How far the pod gets towards one ``address`` of a real ``destination``. ``step`` is the last that was tested.
+
+    ``answer`` is what the application got, and ``direct_answer`` what a connection past the proxy got.
+    ``resolved_by`` supplied the address. ``packet_bytes`` is the data in a full packet that got through, or 0.
+    """
+
+    destination: str
+    status: Status
+    step: Step
+    address: str = ""
+    problem: str = ""
+    fix: str = ""
+    answer: str = ""
+    direct_answer: str = ""
+    resolved_by: str = ""
+    is_intercepted: bool = False
+    packet_bytes: int = 0
+
+    @property
+    def place(self) -> str:
+        return {Step.LOOKUP: "the lookup", Step.NETWORK: "the pod's network", Step.PROXY: "the proxy"}[self.step]
+
+    def __str__(self) -> str:
+        server = self.destination
+        if self.resolved_by:
+            server += f" at {self.address}, according to {self.resolved_by}"
+        if self.problem:
+            return f"{server}: in {self.place}, {self.problem}"
+        way = "through the proxy" if self.is_intercepted else "without the proxy"
+        line = f"{server}: the application got {self.answer} {way}"
+        if not self.direct_answer:
+            return f"{line}, although no direct connection works"
+        if not self.packet_bytes:
+            return f"{line}; the server closed before a full packet could be tested"
+        return f"{line}, and a packet with {self.packet_bytes} bytes of data got through"

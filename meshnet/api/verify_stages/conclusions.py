@@ -13,7 +13,7 @@ from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.hostname import join_host_port
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.results import Verification
-from meshnet.probe.stage_results import Cause, Status
+from meshnet.probe.stage_results import Cause, Path, Status, Step
 
 WATCH_SECONDS = 10
 IPV6_ON_LOOPBACK = "net.ipv6.conf.lo.disable_ipv6"
@@ -23,6 +23,10 @@ def overrule_deductions(result: Verification) -> Verification:
     """Drop the faults that were deduced from a proxy's configuration or ids, if real connections disprove them."""
     relayed = [attempt for attempt in result.attempts if attempt.kind is not OutcomeKind.DIRECT]
     working = {attempt.path for attempt in relayed if attempt.status is Status.PASSED}
+    if any((entry.step, entry.status) == (Step.PROXY, Status.PASSED) for entry in result.destinations):
+        working.add(Path.OUTBOUND)
+    if any((entry.step, entry.status) == (Step.PROXY, Status.FAILED) for entry in result.destinations):
+        working.discard(Path.OUTBOUND)
     working -= {attempt.path for attempt in result.attempts if attempt.status is Status.FAILED}
     disproved = [fault for fault in result.program_faults if fault.path in working]
     if not disproved:
@@ -38,12 +42,14 @@ def add_advice(target: Target, result: Verification) -> Verification:
     """Name the settings that explain a failure. If nothing does, add the doctor command that looks for the cause."""
     if not result.has_failures():
         return result
-    if causes := tuple(_find_causes(target, result)):
-        return replace(result, causes=causes)
-    has_fix = result.program_faults or result.rules_missing or result.routes_missing
-    if has_fix or any(attempt.fix for attempt in result.attempts):
+    result = replace(result, causes=tuple(_find_causes(target, result)))
+    has_fix = result.causes or result.program_faults or result.rules_missing or result.routes_missing
+    if has_fix or result.mismatch:
+        result = replace(result, probes=tuple(replace(probe, guess="") for probe in result.probes))
+    failures = [attempt for attempt in result.attempts if attempt.status is Status.FAILED]
+    if has_fix or any(attempt.fix for attempt in failures) or any(entry.fix for entry in result.destinations):
         return result
-    if all(probe.ok for probe in result.probes) and not result.attempts:  # a mismatch names its packet
+    if all(probe.ok for probe in result.probes) and not failures:  # a mismatch or a destination names its own place
         return result
     return replace(result, doctor_command=_doctor_command(target, result))
 

@@ -31,6 +31,7 @@ from meshnet.host import applied_specs
 from meshnet.probe.cases.backends import locate
 from meshnet.probe.cases.subject import Subject, without_cgroups
 from meshnet.probe.checks.own_proxy import groups_with_rules
+from meshnet.probe.connect.endpoints import ApplicationPort, Destination
 from meshnet.probe.legs.scene import read_scene
 from meshnet.probe.results import Verification
 from meshnet.probe.traffic.network import forget_killed_run
@@ -52,7 +53,8 @@ class CannotRun(Exception):
 class Target:
     """One spec to verify, beside the others that are stored for the session's namespace.
 
-    ``peer``, ``progress`` and ``ports`` are the caller's options. ``notices`` says what limits all stages.
+    ``peer``, ``progress``, ``ports`` and ``destinations`` are the caller's options.
+    ``notices`` says what limits all stages.
     """
 
     def __init__(
@@ -62,7 +64,8 @@ class Target:
         origin: SpecOrigin,
         peer: Namespace | None,
         progress: Callable[[int, int], None],
-        ports: tuple[int, ...],
+        ports: tuple[ApplicationPort, ...],
+        destinations: tuple[Destination, ...] = (),
     ) -> None:
         self.session = session
         self.namespace = session.namespace
@@ -71,6 +74,7 @@ class Target:
         self.peer = peer
         self.progress = progress
         self.ports = ports
+        self.destinations = destinations
         self.notices: list[str] = []
 
         self.specs = self._active_specs()

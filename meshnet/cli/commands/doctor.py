@@ -42,6 +42,8 @@ OPTIONS_OF_ALL = ("all_namespaces", "timeout", "subjects", "snapshots", "pod_spe
 @click.option("--for-kubectl", "subjects", hidden=True)
 @click.option("--snapshots", is_flag=True, hidden=True)
 @click.option("--probe-pods", "pod_specs", hidden=True)
+@click.option("--probe-connect", multiple=True, hidden=True)
+@click.option("--probe-reach", multiple=True, hidden=True)
 @click.option("--from", "source", metavar="CLIENT", help="The address, user or container whose connection should work.")
 @click.option("--to", metavar="HOST:PORT", help="The server of that connection, by address or by name.")
 @click.option("--udp", is_flag=True, help="That connection uses UDP.")
@@ -94,12 +96,14 @@ def doctor(
       sudo iptables-save | meshnet doctor -
     """
     all_namespaces, timeout, subjects, snapshots, pod_specs = map(options.pop, OPTIONS_OF_ALL)
+    connect = options.pop("probe_connect")
+    reach = options.pop("probe_reach")
     if all_namespaces:
         thorough = options.pop("thorough")
         names = {*options, "file", "rules", "rules6"}
         reject_with("--all", names, "omit --all to check one namespace or file")
         if subjects is not None:
-            return _scan_for_plugin(subjects, timeout, snapshots, pod_specs)
+            return _scan_for_plugin(subjects, timeout, snapshots, pod_specs, connect, reach)
         return _check_host(timeout, output_format, strict=strict, verbose=verbose or thorough, thorough=thorough)
     if is_given("timeout"):
         raise UsageError("--timeout needs --all", hint="add --all, or omit --timeout")
@@ -127,7 +131,14 @@ def _check_host(timeout: float, output_format: str, *, strict: bool, verbose: bo
     return report.exit_code(strict=strict)
 
 
-def _scan_for_plugin(subjects: str, timeout: float, snapshots: bool, pod_specs: str | None) -> int:
+def _scan_for_plugin(
+    subjects: str,
+    timeout: float,
+    snapshots: bool,
+    pod_specs: str | None,
+    connect: tuple[str, ...],
+    reach: tuple[str, ...],
+) -> int:
     from meshnet.kube import wire
     from meshnet.kube.scan.host import scan_for_plugin
 
@@ -135,6 +146,8 @@ def _scan_for_plugin(subjects: str, timeout: float, snapshots: bool, pod_specs: 
         specs = None if pod_specs is None else wire.unpack_specs(pod_specs)
     except ValueError as error:
         raise UsageError(f"invalid --probe-pods: {error}", hint="use kubectl meshnet doctor --verify") from None
-    for line in scan_for_plugin(subjects.split(","), timeout, snapshots=snapshots, specs=specs):
+    for line in scan_for_plugin(
+        subjects.split(","), timeout, snapshots=snapshots, specs=specs, connect=connect, reach=reach
+    ):
         click.echo(line)
     return EXIT_OK

@@ -11,7 +11,6 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import (
-    PORT,
     backend_option,
     netns_options,
     optional_spec_argument,
@@ -28,9 +27,16 @@ from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
 @netns_options
 @click.option(
     "--connect",
-    type=PORT,
+    metavar="PORT[/PATH]",
     multiple=True,
-    help="Also make real connections to this port of the application, and outbound. Can be repeated.",
+    help="Also make real connections to this port of the application. PATH must get an HTTP status below 400. "
+    "Can be repeated.",
+)
+@click.option(
+    "--reach",
+    metavar="HOST:PORT",
+    multiple=True,
+    help="Also connect from the pod to this real server. Can be repeated.",
 )
 @click.option("--peer", metavar="NAME|PATH", help="Namespace to send inbound packets from.  [default: a temporary one]")
 @backend_option
@@ -45,14 +51,15 @@ def verify(spec: str | None, output_format: str, verbose: bool, **options: Any) 
     It tests both directions of each leg: client to proxy, proxy to application, and outbound. It also compares a
     running proxy's ids, sockets and configuration with the spec. The programs see no test packet, and test listeners
     stand in for those that aren't running. Only --connect shows that traffic gets through them: it connects
-    to the application directly and then through the proxy, which must do no worse.
+    to the application directly and then through the proxy, which must do no worse. Only --reach leaves the pod: it
+    looks HOST up as the application would, and connects in the same two ways.
 
     The exit code is 1 if a packet or connection goes wrong, if a rule or route is missing, if a program contradicts
     the spec, or if nothing could be tested.
 
     \b
     Examples:
-      meshnet verify --pid 4711 --connect 8080
+      meshnet verify --pid 4711 --connect 8080/healthz --reach db:5432
       meshnet verify --pod nginx-pod.yaml --pid 4711
       meshnet verify pod.yaml --netns pod
     """

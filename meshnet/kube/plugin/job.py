@@ -15,6 +15,7 @@ RUN_LABEL = "meshnet/scan"
 TTL_SECONDS = 60
 DEADLINE_MARGIN_SECONDS = 10  # Kubernetes deletes the log at the deadline, so the plugin has to give up first
 POD_SECONDS = 30
+CONNECTION_SECONDS = 30  # more for each port and destination, because a failure is often a timeout
 CAPABILITIES = ("NET_ADMIN", "NET_RAW", "SYS_ADMIN", "SYS_PTRACE", "DAC_READ_SEARCH")
 PROBE_CAPABILITIES = ("SETUID", "SETGID", "NET_BIND_SERVICE")  # to send as the proxy, and to open test listeners
 
@@ -25,6 +26,7 @@ class JobSettings:
 
     ``seconds`` is the time limit for one node, and ``parallel`` the number of nodes at a time.
     With ``pod_specs``, which are those in the manifests by pod UID, the Jobs also send probes.
+    They then make the real connections that ``connect`` and ``reach`` name, as ``meshnet verify`` does.
     """
 
     image: str
@@ -35,6 +37,8 @@ class JobSettings:
     snapshots: bool = False
     run_id: str = field(default_factory=lambda: secrets.token_hex(4))
     pod_specs: Mapping[str, str] | None = None
+    connect: tuple[str, ...] = ()
+    reach: tuple[str, ...] = ()
 
     def job_name(self, number: int) -> str:
         return f"{NAME}-{self.run_id}-{number}"
@@ -69,7 +73,8 @@ def build_job(settings: JobSettings, number: int, node: str, subjects: Sequence[
 
 
 def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
-    pod_seconds = max(1, min(POD_SECONDS, settings.seconds / 2))
+    needed_seconds = POD_SECONDS + CONNECTION_SECONDS * (len(settings.connect) + len(settings.reach))
+    pod_seconds = max(1, min(needed_seconds, settings.seconds / 2))
     command = ["meshnet", "doctor", "--all", f"--timeout={pod_seconds:g}", f"--for-kubectl={','.join(subjects)}"]
     if settings.snapshots:
         command.append("--snapshots")
@@ -77,6 +82,10 @@ def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
     if settings.pod_specs is not None:
         on_node = {uid: settings.pod_specs[uid] for uid in subjects if uid in settings.pod_specs}
         command.append(f"--probe-pods={wire.pack_specs(on_node)}")
+        command += [
+            f"--probe-connect={port.replace('$', '$$')}" for port in settings.connect
+        ]  # the kubelet expands $(X)
+        command += [f"--probe-reach={destination}" for destination in settings.reach]
         capabilities += PROBE_CAPABILITIES
     return {
         "name": "scan",

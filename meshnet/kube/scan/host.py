@@ -43,11 +43,18 @@ def check_host(seconds: float = TIMEOUT_SECONDS, *, thorough: bool = False) -> R
 
 
 def scan_for_plugin(
-    subjects: Sequence[str], seconds: float, *, snapshots: bool, specs: Mapping[str, str] | None = None
+    subjects: Sequence[str],
+    seconds: float,
+    *,
+    snapshots: bool,
+    specs: Mapping[str, str] | None = None,
+    connect: Sequence[str] = (),
+    reach: Sequence[str] = (),
 ) -> Iterator[str]:
     """Yield one line for each subject, which is a pod's UID or ``wire.NODE``.
 
     With ``specs``, which are those that the pods' manifests show, probes are sent in each pod of a mesh.
+    ``connect`` and ``reach`` are then those of ``meshnet.verify``.
     """
     targets, hidden_count = _find_targets()
     # A pod can make more namespaces, but its first process is in the one that Kubernetes gave it.
@@ -59,7 +66,7 @@ def scan_for_plugin(
     chosen = {by_subject[subject]: subject for subject in subjects if subject in by_subject}
     share = wire.MAX_LOG_BYTES // max(1, len(subjects))
     examined = ((target, entry) for target, entry, _ in _examine_all(list(chosen), seconds, snapshots=snapshots))
-    results = examined if specs is None else _with_probes(examined, specs, seconds)
+    results = examined if specs is None else _with_probes(examined, specs, seconds, connect, reach)
     for target, entry in results:
         line = wire.format_entry(replace(entry, subject=chosen[target]))
         is_too_long = len(line) > (wire.MAX_LOG_BYTES if target.is_host else share)  # it would push others out
@@ -71,7 +78,11 @@ def scan_for_plugin(
 
 
 def _with_probes(
-    examined: Iterable[tuple[Target, wire.Entry]], specs: Mapping[str, str], seconds: float
+    examined: Iterable[tuple[Target, wire.Entry]],
+    specs: Mapping[str, str],
+    seconds: float,
+    connect: Sequence[str],
+    reach: Sequence[str],
 ) -> Iterator[tuple[Target, wire.Entry]]:
     from meshnet.kube.scan.probes import probe_pods
 
@@ -82,7 +93,7 @@ def _with_probes(
             in_mesh[target] = entry.checkup
         else:
             yield target, entry
-    for target, checkup in probe_pods(in_mesh, specs, seconds):
+    for target, checkup in probe_pods(in_mesh, specs, seconds, connect, reach):
         yield target, wire.Entry("", checkup)
 
 

@@ -1,4 +1,4 @@
-"""Make real connections through a pod's running programs, for ``verify --connect``.
+"""Make real connections through a pod's running programs, for ``verify --connect`` and ``--reach``.
 
     made-up client ──► the pod's real interface ──► proxy ──► lo ──► application
     (client.py)                                   (onward.py watches)     ▲
@@ -9,4 +9,6 @@
 
 For a port, ``request.py`` chooses the clients, and the control finds out how the application answers. ``visit.py`` then
 says the same through the proxy, ``answers.py`` compares the two answers, and ``verdict.py`` says what that proves.
+
+``reach.py`` does the same for a real server, whose name ``names.py`` looks up, and ``reach_verdict.py`` judges it.
 """

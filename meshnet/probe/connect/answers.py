@@ -5,17 +5,19 @@ from __future__ import annotations
 import re
 import ssl
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, StrEnum, auto
 
 from meshnet.core.model.text import printable
+from meshnet.probe.connect import http2
 
 MAX_RECEIVED_BYTES = 16_384
 MAX_SHOWN_LENGTH = 40
 HTTP_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d{1,12})\r\n", re.IGNORECASE)
 HTTP2_SETTINGS = re.compile(rb"\0\0.\x04\0\0\0\0\0", re.DOTALL)
-HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
+HTTP2_PREFACE = http2.PREFACE
+INTERIM_RESPONSES = re.compile(rb"(?:HTTP/1\.1 10[023].*?\r\n\r\n)*", re.DOTALL)
 TLS_HANDSHAKE = b"\x16\x03"
 TLS_ALERT = b"\x15\x03"
 BAD_REQUEST = 400
@@ -29,7 +31,8 @@ class Opening(Enum):
     WAIT = auto()  # for the server's greeting
     HTTP = auto()
     TLS = auto()
-    HTTP2 = auto()
+    HTTP2 = auto()  # only the preface
+    HTTP2_REQUEST = auto()
     LINE = auto()  # of text, which no proxy takes for HTTP
     IF_NEEDED = auto()  # nothing is known to get an answer, so it sends a request only if the proxy waits for one
 
@@ -55,10 +58,14 @@ class StatusClass(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The first bytes that a client received, and whether the other end then closed the connection."""
+    """The first bytes that a client received, and whether the other end then closed the connection.
+
+    ``awaits_status``: the client has sent an HTTP/2 request, so the server's settings aren't the whole answer.
+    """
 
     data: bytes = b""
     is_closed: bool = False
+    awaits_status: bool = False
 
     @property
     def kind(self) -> Kind:
@@ -73,6 +80,8 @@ class Answer:
     @property
     def status(self) -> int:
         """The HTTP status, or 0."""
+        if HTTP2_SETTINGS.match(self.data):
+            return http2.status(self.data)
         match = HTTP_STATUS.match(self.data)
         return int(match[1]) if match else 0
 
@@ -94,6 +103,11 @@ class Answer:
         return bool(self.data) and self.status != BAD_REQUEST and self.kind is not Kind.TLS_ALERT
 
     @property
+    def is_good(self) -> bool:
+        """Whether it is a whole HTTP response with a status below 400."""
+        return 0 < self.status < BAD_REQUEST and not self.is_partial
+
+    @property
     def is_partial(self) -> bool:
         """Whether an HTTP response lacks a part that it announces."""
         if not self.status or len(self.data) >= MAX_RECEIVED_BYTES:
@@ -105,11 +119,16 @@ class Answer:
     @property
     def is_final(self) -> bool:
         """Whether there is nothing more to wait for."""
-        return self.is_closed or (bool(self.data) and not self.is_partial)
+        if self.is_closed:
+            return True
+        if self.awaits_status and self.kind is Kind.HTTP2:
+            return http2.is_refused(self.data)
+        return bool(self.data) and not self.is_partial
 
     def plus(self, data: bytes) -> Answer:
         """Return the answer after one more read. An empty read means that the connection is closed."""
-        return Answer((self.data + data)[:MAX_RECEIVED_BYTES], self.is_closed or not data)
+        received = INTERIM_RESPONSES.sub(b"", self.data + data, count=1)
+        return replace(self, data=received[:MAX_RECEIVED_BYTES], is_closed=self.is_closed or not data)
 
     def __str__(self) -> str:
         if self.kind is Kind.HTTP:
@@ -124,8 +143,10 @@ class Answer:
 
 def is_worse(answer: Answer, direct: Answer) -> bool:
     """Return whether a client fares worse with ``answer`` than with the one that it gets directly."""
-    if not direct.data:
+    if direct.kind is Kind.CLOSED:
         return False
+    if direct.kind is Kind.SILENCE:  # the application kept that connection open, and may only have been slow
+        return answer.status_class <= StatusClass.SERVER_ERROR if answer.status else answer.is_closed
     if not answer.data:
         return True
     if answer.kind is Kind.HTTP and direct.kind is Kind.HTTP:
@@ -146,9 +167,17 @@ def client_hello(server_name: str) -> bytes:
     return hello.read()
 
 
-def http_request(host: str, token: str) -> bytes:
+def http_request(host: str, token: str, path: str = "/", size: int = 0) -> bytes:
+    """Return a request. A header pads it to ``size`` bytes."""
     # The space after "Host:" is optional. With it, Redis would log an attack.
-    return f"GET / HTTP/1.1\r\nHost:{host}\r\nUser-Agent: meshnet-verify/{token}\r\n\r\n".encode()
+    head = f"GET {path} HTTP/1.1\r\nHost:{host}\r\nUser-Agent: meshnet-verify/{token}"
+    if size:
+        head = f"{head}\r\nX-Padding: ".ljust(size - len("\r\n\r\n"), "x")
+    return f"{head}\r\n\r\n".encode()
+
+
+def http2_request(host: str, token: str, path: str = "/") -> bytes:
+    return http2.request(host, path, f"meshnet-verify/{token}")
 
 
 def plain_line(token: str) -> bytes:

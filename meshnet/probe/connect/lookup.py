@@ -143,7 +143,8 @@ def _judge(flow: Flow, evidence: _Evidence, source_port: int, proxy_port: int) -
     if any((query.source, query.source_port) == (flow.source, source_port) for query in evidence.forwarded):
         return result(Status.FAILED, OutcomeKind.DIRECT, "the query goes to the resolver directly")
     if evidence.rcode is not None and evidence.rcode in RESOLVED:
-        return result(Status.PASSED, OutcomeKind.DNS_PROXY, answer=RCODES[evidence.rcode])
+        stand_in = "resolver" if evidence.forwarded else ""
+        return result(Status.PASSED, OutcomeKind.DNS_PROXY, answer=RCODES[evidence.rcode], stand_in=stand_in)
     if evidence.has_looped:
         problem = "the DNS proxy's own query is sent back to the DNS proxy"
         fix = "give the DNS proxy a user or group that `sidecar` names, and a resolver other than itself"

@@ -78,6 +78,11 @@ class OnwardWatch:
         port = self._request.flow.port
         return max(ours, key=lambda onward: (onward.first.port == port, onward.is_established), default=None)
 
+    def has_request_in_http1(self) -> bool:
+        """Return whether our request went to the application in HTTP/1 on any connection."""
+        connections = self._by_request_start.values()
+        return any(onward.has_our_request and onward.request.startswith(b"GET ") for onward in connections)
+
     def only_candidate(self) -> Onward | None:
         """Return the one new connection to the application, if no other client can have caused it."""
         candidates = self._candidates()

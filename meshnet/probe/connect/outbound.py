@@ -93,7 +93,8 @@ def call_server(testbed: ProbeTestbed, scene: Scene, flow: Flow, facts: Outbound
     if not (evidence.is_answered or facts.relays_anything):
         evidence.has_other_servers = _calls_other_hosts(testbed, scene)
     status, kind, problem, fix = _judge(flow.family, evidence, facts, testbed.spec.outbound.port)
-    return outbound_result(flow, status, kind, problem, fix=fix, answer=str(evidence.answer))
+    stand_in = "server" if evidence.is_answered else ""
+    return outbound_result(flow, status, kind, problem, fix=fix, answer=str(evidence.answer), stand_in=stand_in)
 
 
 def _diverting(testbed: ProbeTestbed, flow: Flow) -> AbstractContextManager[None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from meshnet.core.model.value import replace
 from meshnet.probe.cases.flows import FlowGenerator
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import candidate_addresses
-from meshnet.probe.connect.answers import HTTP2_PREFACE, Opening, client_hello, http_request, plain_line
+from meshnet.probe.connect.answers import HTTP2_PREFACE, Opening, client_hello, http2_request, http_request, plain_line
 from meshnet.probe.legs.of_pod import temporary_attachment
 from meshnet.probe.legs.scene import Attachment, Identity, Scene
 from meshnet.probe.stage_results import Cause
@@ -57,6 +57,7 @@ class Request:
     """A connection to make. ``client`` is the flow's source, unless that is a load balancer which names it in a header.
 
     ``token`` is a random word that identifies its HTTP request or TLS hello. ``listeners`` are all those on its port.
+    ``path`` is the one that must get a good answer, if the caller has named one.
     """
 
     flow: Flow
@@ -65,6 +66,7 @@ class Request:
     token: str
     listeners: tuple[ListeningSocket, ...]
     has_proxy_header: bool = False
+    path: str = ""
 
     def proxy_header(self, source_port: int) -> bytes:
         flow = self.flow
@@ -81,7 +83,8 @@ class Request:
         if opening is Opening.LINE:
             return plain_line(self.token)
         host = join_host_port(format_address(self.flow.family, self.flow.destination), self.flow.port)
-        return http_request(host, self.token)
+        write = http2_request if opening is Opening.HTTP2_REQUEST else http_request
+        return write(host, self.token, self.path or "/")
 
     def sent_by(self, source: int) -> Request:
         """Return the same request from another address."""
@@ -142,6 +145,22 @@ def control_flow(spec: Spec, scene: Scene, layout: NetworkLayout, request: Reque
             if listening & {None, address} and predict(spec, flow).disposition == "direct":
                 return flow
     return None
+
+
+def why_no_remote_client(scene: Scene, requests: Sequence[Request]) -> str:
+    """Return why all clients of one address are in its subnet, or "" if they aren't."""
+    flow = requests[0].flow
+    links = [link for link in scene.attachments if link.family == flow.family]
+    neighbours = {link.neighbour for link in links}
+    if not links:
+        return f"the pod has no IPv{flow.family} address"
+    if any(request.flow.source not in neighbours for request in requests):
+        return ""
+    if all(link.remote is None for link in links):
+        return f"the pod has no default route for IPv{flow.family}"
+    if any(link.remote is not None and link.interface == flow.interface for link in links):
+        return "the pod's firewall keeps it out"
+    return ""  # remote clients use another interface
 
 
 def made_up_host(family: Family) -> int:

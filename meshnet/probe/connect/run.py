@@ -16,24 +16,37 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.spec import Spec
+from meshnet.probe.cases.flows import FlowGenerator
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.connect.answers import Answer, Kind, Opening, StatusClass
 from meshnet.probe.connect.calls import UNUSUAL_PORTS, dns_query, outbound_calls
 from meshnet.probe.connect.client import attach_client, client_socket
-from meshnet.probe.connect.control import Control, needs_proxy_header, run_control, run_line_control
+from meshnet.probe.connect.control import PATIENT_SECONDS, Control, needs_proxy_header, run_control, run_line_control
+from meshnet.probe.connect.endpoints import ApplicationPort
 from meshnet.probe.connect.lookup import look_up
 from meshnet.probe.connect.outbound import OutboundFacts, call_server, outbound_result
-from meshnet.probe.connect.request import ProxyFacts, Request, choose_requests, control_flow, is_made_up, usable_links
+from meshnet.probe.connect.reach import Reacher
+from meshnet.probe.connect.request import (
+    ProxyFacts,
+    Request,
+    choose_requests,
+    control_flow,
+    is_made_up,
+    usable_links,
+    why_no_remote_client,
+)
 from meshnet.probe.connect.verdict import Verdicts
 from meshnet.probe.connect.visit import Evidence, Visit, speaks_tls
 from meshnet.probe.legs.leg import Leg, LegKind
 from meshnet.probe.legs.of_pod import proxy_ports
-from meshnet.probe.legs.scene import Attachment, Scene
+from meshnet.probe.legs.scene import Attachment, Identity, Scene
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.stage_results import ConnectionResult, Path, Status
 from meshnet.probe.traffic.network import ProbeTestbed
 
 DNS_STREAM_PORTS = (53, 853)
+TRANSLATED = (Opening.TLS, Opening.HTTP2, Opening.HTTP2_REQUEST)
+"""The protocols into which a proxy may translate plain HTTP for the application."""
 
 Rehearse = Callable[[Sequence[Leg]], list[Flow | None]]
 """Plays legs, and returns the flow with which each got through the firewall, or None if it didn't."""
@@ -53,13 +66,16 @@ class Connector:
     rehearse: Rehearse
     has_address_rules: bool
 
-    def connect_to_port(self, port: int, proxy: ProxyFacts) -> list[ConnectionResult]:
+    def connect_to_port(self, port: ApplicationPort, proxy: ProxyFacts) -> list[ConnectionResult]:
         """Connect to a port from each kind of client, until one of them fails."""
         results: list[ConnectionResult] = []
-        for requests in choose_requests(self.spec, self.scene, self._layout, port):
-            requests = self._admitted(requests)
+        for requests in choose_requests(self.spec, self.scene, self._layout, port.number):
+            requests = [replace(request, path=port.path) for request in self._admitted(requests)]
             with self._testbed(self.families) as testbed:
-                results += _PortTest(testbed, self.scene, proxy).run(requests)
+                tried = _PortTest(testbed, self.scene, proxy).run(requests)
+            results += [
+                replace(result, no_remote_client=why_no_remote_client(self.scene, requests)) for result in tried
+            ]
             if any(result.status is Status.FAILED for result in results):
                 break
         return results
@@ -75,6 +91,14 @@ class Connector:
         for link in self._uplinks():
             if flow := dns_query(self.spec, self._layout, link):
                 yield self._look_up(flow, link)
+
+    def reacher(self, applications: Sequence[Identity], facts: OutboundFacts) -> Reacher:
+        """Return what reaches real servers as the first application that isn't exempt, or else as a made-up one."""
+        sidecar = self.spec.sidecar
+        made_up = FlowGenerator(self.spec, self._layout, self.families[0])
+        others = (ids for ids in applications if ids.uid not in sidecar.uids and ids.gid not in sidecar.gids)
+        sender = next(others, Identity(made_up.app_uid, made_up.app_gid))
+        return Reacher(self.spec, self.families, self.scene, facts, sender, next(iter(made_up.cgroups), None))
 
     @cached_property
     def _layout(self) -> NetworkLayout:
@@ -172,31 +196,40 @@ class _PortTest:
         self._testbed = testbed
         self._scene = scene
         self._proxy = proxy
+        self._control = Control()
 
     def run(self, requests: list[Request]) -> list[ConnectionResult]:
         first = requests[0]
-        if self._proxy.obstacle and first.is_intercepted:
-            return [self._verdicts(first, Control()).untested(self._proxy.obstacle)]
         direct = control_flow(self._testbed.spec, self._scene, self._testbed.layout, first)
-        control = run_control(direct, first) if direct else Control()
-        attach_client(self._testbed, [request.flow for request in requests])
+        is_kept_out = bool(self._proxy.obstacle) and first.is_intercepted
+        if direct and first.path:
+            self._control = _speaking_http(run_control(direct, first, PATIENT_SECONDS))
+        elif direct and not is_kept_out:
+            self._control = run_control(direct, first)
 
-        results = []
-        refusals = []
+        if is_kept_out:
+            outcomes = [(self._verdicts(first, self._control).untested(self._proxy.obstacle), Evidence())]
+        else:
+            attach_client(self._testbed, [request.flow for request in requests])
+            outcomes = list(self._try_clients(requests, direct))
+        return self._verdicts(first, self._control).weigh(outcomes)
+
+    def _try_clients(self, requests: list[Request], direct: Flow | None) -> Iterator[tuple[ConnectionResult, Evidence]]:
         for request in requests:
-            result, evidence = self._try(request, control)
-            if result.status is Status.FAILED and direct and _is_http_only_for_proxy(control, evidence):
+            result, evidence = self._try(request, self._control)
+            if direct and self._control.opening is Opening.IF_NEEDED and _needs_slow_answer(result, evidence):
+                self._control = run_control(direct, request, PATIENT_SECONDS)
+                result, evidence = self._try(request, self._control)
+            control = self._control
+            may_be_tcp = not request.path and _is_http_only_for_proxy(control, evidence)
+            if result.status is Status.FAILED and direct and may_be_tcp:
                 result = self._try_line(direct, request, evidence) or result
             if result.status is Status.PASSED and direct and self._lacks_header(direct, request, control, evidence):
-                return [self._verdicts(request, control).without_its_header(evidence)]
-            results.append(result)
-            if result.status is Status.FAILED and evidence.is_refusal and not self._proxy.is_known:
-                refusals.append(result)
-            elif result.status is Status.FAILED:
-                return results
-        if any(result.status is Status.PASSED for result in results):
-            return [_as_policy(result) if result in refusals else result for result in results]
-        return results
+                yield self._verdicts(request, control).without_its_header(evidence), evidence
+                return
+            yield result, evidence
+            if result.status is Status.FAILED and (self._proxy.is_known or not evidence.is_refusal):
+                return
 
     def _try(self, request: Request, control: Control) -> tuple[ConnectionResult, Evidence]:
         evidence = self._visit(request, control)
@@ -204,7 +237,7 @@ class _PortTest:
         result = verdicts.judge(evidence)
         if result.status is not Status.FAILED or not evidence.may_be_wrong_protocol or not request.is_intercepted:
             return result, evidence
-        if control.opening in (Opening.TLS, Opening.HTTP2):  # the proxy may translate plain HTTP for the application
+        if control.opening in TRANSLATED:
             plain = Control(Opening.HTTP, Answer(is_closed=True))
             translated = self._visit(request, plain)
             if translated.answer.status and translated.answer.status_class > StatusClass.SERVER_ERROR:
@@ -246,6 +279,11 @@ def _is_http_only_for_proxy(control: Control, evidence: Evidence) -> bool:
     return evidence.answer.kind is Kind.HTTP and control.answer.kind is not Kind.HTTP
 
 
-def _as_policy(result: ConnectionResult) -> ConnectionResult:
-    reason = "the proxy refuses this client but not another, which may be its policy"
-    return replace(result, status=Status.SKIPPED, kind=OutcomeKind.OTHER, problem=reason)
+def _speaking_http(control: Control) -> Control:
+    """Return the control for a port that is known to speak HTTP, whose clients never wait for a greeting."""
+    return replace(control, opening=Opening.HTTP) if control.opening in (Opening.WAIT, Opening.IF_NEEDED) else control
+
+
+def _needs_slow_answer(result: ConnectionResult, evidence: Evidence) -> bool:
+    """Return whether the application has reacted only through the proxy, so that the control may have been too short."""
+    return result.status is not Status.PASSED and evidence.is_accepted and evidence.has_answer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshnet.core.model.cidr import format_address
@@ -19,6 +20,7 @@ from meshnet.probe.stage_results import ConnectionResult, Status
 
 REDIRECTS = range(300, 400)
 RESTART = "resume or restart the application, which doesn't answer a direct connection either"
+USE_HTTP2 = "make the proxy speak HTTP/2 to port {0}: use `--http2 {0}` for `meshnet envoy` or `meshnet inject`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +37,47 @@ class Verdicts:
         result = self._follow(evidence)
         if result.status is Status.PASSED:
             result = self._compare(evidence, result)
+        if evidence.is_downgraded and not result.fix:  # even if a second try works, it loses uploads and streams
+            result = replace(result, fix=USE_HTTP2.format(result.port))
         answer = str(evidence.answer) if evidence.has_answer else ""
         return replace(result, answer=answer, direct_answer=str(self.control.answer or ""))
+
+    def weigh(self, outcomes: Sequence[tuple[ConnectionResult, Evidence]]) -> list[ConnectionResult]:
+        """Return the results of an address's clients. If one is served, the proxy may refuse another on purpose."""
+        is_served = any(self._is_served(result, evidence.answer) for result, evidence in outcomes)
+        results = []
+        for result, evidence in outcomes:
+            if is_served and result.status is Status.FAILED and evidence.is_refusal and not self.proxy.is_known:
+                reason = "the proxy refuses this client but not another, which may be its policy"
+                result = replace(result, status=Status.SKIPPED, kind=OutcomeKind.OTHER, problem=reason)
+            if self.request.path and (result.status is Status.PASSED or not is_served):
+                result = self._demand_good_answer(result, evidence.answer)
+            results.append(result)
+        return results
+
+    def _is_served(self, result: ConnectionResult, answer: Answer) -> bool:
+        return result.status is Status.PASSED and (answer.is_good or not self.request.path)
+
+    def _demand_good_answer(self, result: ConnectionResult, answer: Answer) -> ConnectionResult:
+        """Return the stricter result for a port whose path must answer. ``answer`` is what the client got."""
+        direct = self.control.answer
+        if result.status is Status.FAILED or answer.is_good:
+            return result
+        request = f"GET {self.request.path}"
+        if result.status is Status.PASSED and answer.is_tls:
+            problem = f"the application speaks TLS, so {request} was not sent"
+            return replace(result, status=Status.SKIPPED, kind=OutcomeKind.OTHER, problem=problem)
+        if result.status is Status.PASSED:
+            problem = f"{request} gets {answer}"
+            if direct is not None and str(direct) == str(answer):
+                problem += " from the application, also without the proxy"
+        elif answer.status or (answer.kind is Kind.CLOSED and self.proxy.has_policy):
+            problem = f"{request} gets {answer}: {result.problem}"
+        elif direct is not None and direct.status > BAD_REQUEST and direct.status not in ACCESS_DENIED:
+            problem = f"{request} gets {direct} from the application, without the proxy"
+        else:
+            return result
+        return replace(result, status=Status.FAILED, kind=OutcomeKind.REJECTED, problem=problem)
 
     def _follow(self, evidence: Evidence) -> ConnectionResult:
         """Judge whether the connection has reached the application, and by the right way."""
@@ -71,14 +112,19 @@ class Verdicts:
             first_line = onward.response.partition(b"\r\n")[0]  # the reset has overtaken the application's answer
             evidence = replace(evidence, answer=Answer(first_line, is_closed=True))
         answer = evidence.answer
-        direct = self.control.answer or Answer()
+        direct = self.control.answer
         if onward and (other := self._other_program(onward)):
             problem = f"the proxy passes the connection to {other} on port {onward.first.port}"
             if self._may_be_policy(answer):
                 return self._skipped(f"{problem}, which answers {answer}")
             return self._failed(OutcomeKind.MISROUTED, problem, f"make the proxy connect to port {passed.port}")
-        if not (is_worse(answer, direct) or self._is_proxys_error(evidence) or self._is_confused(evidence)):
+        if direct is None and answer.kind is Kind.CLOSED:
+            return self._skipped("the client gets a closed connection, and no direct connection shows if that is right")
+        is_worse_off = direct is not None and is_worse(answer, direct)
+        if not (is_worse_off or self._is_proxys_error(evidence) or self._is_confused(evidence)):
             return passed
+        if direct == Answer() and answer.kind is Kind.DATA:
+            return self._skipped(f"the client gets {answer} and then a closed connection, but a direct one is silent")
         sees_client = evidence.is_direct or evidence.source == self.request.client
         may_know_client = sees_client or not evidence.is_unchanged
         is_turned_away = answer.is_closed or bool(answer.data)
@@ -226,7 +272,9 @@ class Verdicts:
         if self._may_be_policy(answer):
             return self.untested(f"the proxy answers {answer} itself, which may be its policy for this client")
         if answer.status:
-            is_fault = answer.status_class <= StatusClass.SERVER_ERROR or is_worse(answer, direct or Answer())
+            is_fault = answer.status_class <= StatusClass.SERVER_ERROR or (
+                direct is not None and is_worse(answer, direct)
+            )
         else:
             is_fault = direct is not None and answer.data != direct.data and not self.proxy.has_policy
         if is_fault:
@@ -254,7 +302,7 @@ class Verdicts:
 
     def _ends_at_proxy(self, answer: Answer) -> bool:
         """Return whether a proxy can give this answer before it needs the application."""
-        return answer.is_tls or answer.kind is Kind.HTTP2
+        return answer.is_tls or (answer.kind is Kind.HTTP2 and self.control.opening is not Opening.HTTP2_REQUEST)
 
     def _answered_by_proxy(self, answer: Answer) -> ConnectionResult:
         if answer.is_tls:
@@ -290,4 +338,5 @@ class Verdicts:
             kind=kind,
             application_saw=source,
             problem=problem,
+            http_path=self.request.path,
         )

@@ -36,7 +36,7 @@ ANSWER_SECONDS = 5.0
 """How much longer than the control a client waits. A proxy may look for the protocol for a few seconds."""
 
 REACTION_SECONDS = 1.0
-"""For an application that has greeted to object to bytes that the proxy has added."""
+"""For an application to object to bytes that the proxy has added."""
 
 SETTLE_SECONDS = 0.1
 """For the capture to deliver its last packets, and for both programs to close."""
@@ -53,6 +53,7 @@ class Evidence:
     ``error``: why the handshake failed. ``sent``, ``answer``: what the client said and got after it.
     ``onward``: the proxy's connection for it, whose source is ``source`` after NAT.
     ``is_accepted``: the application has that connection, or with ``is_direct`` the client's own.
+    ``is_downgraded``: the proxy has passed the client's HTTP/2 request on in HTTP/1.
     """
 
     error: OSError | None = None
@@ -62,6 +63,7 @@ class Evidence:
     source: int = 0
     is_accepted: bool = False
     is_direct: bool = False
+    is_downgraded: bool = False
 
     @property
     def has_answer(self) -> bool:
@@ -103,7 +105,7 @@ class Visit:
         self._source_port: int = sock.getsockname()[1]
         self._watch = OnwardWatch(request, self._source_port)
         self._listener_inodes = set(read_listeners(pod))
-        self._evidence = Evidence()
+        self._evidence = Evidence(answer=Answer(awaits_status=control.opening is Opening.HTTP2_REQUEST))
 
     def run(self) -> Evidence:
         """Return what happened. Raises BusyError if the pod has too much traffic to tell."""
@@ -136,6 +138,7 @@ class Visit:
         self._wait(capture, SETTLE_SECONDS)
         if evidence.onward is None and not evidence.is_direct:
             self._infer_onward()
+        evidence.is_downgraded = opening is Opening.HTTP2_REQUEST and self._watch.has_request_in_http1()
         if opening is Opening.WAIT and not evidence.is_unchanged and evidence.onward:
             self._wait(capture, REACTION_SECONDS, until=lambda: evidence.answer.is_closed)
 
@@ -148,6 +151,7 @@ class Visit:
         if not (evidence.is_accepted or evidence.answer.is_closed):
             self._speak(Opening.HTTP)
             self._wait(capture, ANSWER_SECONDS, until=lambda: evidence.is_accepted or evidence.has_answer)
+        self._wait(capture, REACTION_SECONDS, until=lambda: evidence.answer.is_closed)
 
     def _speak(self, opening: Opening) -> None:
         self._evidence.sent = self._request.first_bytes(opening)

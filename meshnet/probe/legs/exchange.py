@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from meshnet.core.kernel.netlink import conntrack
+from meshnet.core.kernel.netlink.rtnetlink import route_to
 from meshnet.core.kernel.packet_headers import Segment
 from meshnet.core.model import value
 from meshnet.core.model.cidr import LOOPBACK, Family, format_address
@@ -32,10 +33,12 @@ PUSH = 0x08
 SEQUENCE_SPACE = 1 << 32
 
 LOST_AFTER = {
-    Hook.PREROUTING: "is dropped by routing: it has no local route, or rp_filter or src_valid_mark refuses it",
+    Hook.PREROUTING: "is dropped by routing",
     Hook.OUTPUT: "has no route after the OUTPUT rules",
     Hook.POSTROUTING: "is sent over lo, but does not arrive",
 }
+ROUTING_GUESS = "it has no local route, or rp_filter or src_valid_mark refuses it"
+MISSING_REPLY_GUESS = "the listener's queue is full, a NOTRACK rule matches it, or a policy rule leaves it no route"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +76,17 @@ RESPONSE = Turn("response", is_reply=True)
 
 @dataclass
 class Loss(Exception):
-    """A packet that didn't arrive as it should. ``fate`` continues a sentence such as "the SYN-ACK ..."."""
+    """A packet that didn't arrive as it should. ``fate`` continues a sentence such as "the SYN-ACK ...".
+
+    ``guess`` lists the possible causes of a loss that no rule explains.
+    """
 
     turn: Turn
     fate: str
     outcome: str = "dropped"
     stop: Stop | None = None
     is_unexplained: bool = False
+    guess: str = ""
 
 
 class Exchange:
@@ -142,12 +149,21 @@ class Exchange:
         outside = self._stage.outside
         if departure.exit == outside.outlet:
             return departure.segment
+        detoured = self._open_on_detour()
+        if detoured.source != departure.segment.source:
+            # MASQUERADE, such as Docker's, drops a connection whose later packets leave by another interface.
+            outside.keep_source(self._opening, departure.segment.source)
+            detoured = self._open_on_detour()
+        return detoured
+
+    def _open_on_detour(self) -> Segment:
+        outside = self._stage.outside
         self._cleanup.close()
         with outside.detour(self._flow, self._opening.source_port), suppress(Loss):
             departure = self._open()
-        if departure.exit != outside.outlet:
-            raise Untestable("another program's rule keeps the probe from the temporary interface")
-        return departure.segment
+            if departure.exit == outside.outlet:
+                return departure.segment
+        raise Untestable("another program's rule keeps the probe from the temporary interface")
 
     def _check_receiver(self, arrival: Sighting) -> None:
         """Raise Loss unless the first packet has reached the right listener or link."""
@@ -308,14 +324,19 @@ class Exchange:
         if turn.is_first and tproxy_port:
             self._find_server(tproxy_port, None)
         self._raise_stop(turn)
+        fate, guess = self._describe_disappearance(turn, path)
+        raise Loss(turn, fate, is_unexplained=True, guess=guess)
+
+    def _describe_disappearance(self, turn: Turn, path: Sequence[Sighting]) -> tuple[str, str]:
+        """Return what is known about a packet that no rule has stopped, and a guess at the cause."""
+        flow = self._flow
         if path:
-            fate = LOST_AFTER[path[-1].hook]
-        elif turn.is_reply and self._server:
-            client = format_address(self._flow.family, self._flow.source)
-            fate = f"is never sent: there is no route back to {client}, or the listener's queue is full"
-        else:
-            fate = f"does not get past {printable(self._flow.interface)}, which is down or has an ingress filter"
-        raise Loss(turn, fate, is_unexplained=True)
+            return LOST_AFTER[path[-1].hook], ROUTING_GUESS if path[-1].hook is Hook.PREROUTING else ""
+        if not (turn.is_reply and self._server):
+            return f"does not get past {printable(flow.interface)}", "that interface is down or has an ingress filter"
+        if route_to(flow.family, flow.source) is None:
+            return f"is never sent: there is no route back to {format_address(flow.family, flow.source)}", ""
+        return "does not come back", MISSING_REPLY_GUESS
 
     def _expected_tproxy_port(self) -> int | None:
         """Return where TPROXY should send the leg. In nftables, a rule that finds no listener leaves no trace."""

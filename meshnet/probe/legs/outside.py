@@ -7,15 +7,17 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import NamedTuple
 
 from meshnet.core.kernel import links
-from meshnet.core.kernel.netlink import flow_routes, link_state
+from meshnet.core.kernel.netlink import conntrack, flow_routes, link_state
 from meshnet.core.kernel.packet_headers import Segment
+from meshnet.core.model.cidr import format_address
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.flow import Flow
 from meshnet.probe.cases.flows import MAIN_LINK
-from meshnet.probe.traffic import craft
+from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.network import ProbeTestbed
 
 NOBODYS_MAC = "02:6d:6e:00:00:01"
+FIRST_NAT_PRIORITY = -199
 
 
 class Untestable(Exception):
@@ -60,6 +62,25 @@ class Outside:
         selector = flow_routes.transport_selector(flow.family, flow.transport, (port, port), flow.port)
         table = flow_routes.TABLES[MAIN_LINK]
         return flow_routes.first_rule(flow.family, table, flow.source, flow.destination, selector)
+
+    def keep_source(self, opening: Segment, source: int) -> None:
+        """Give a connection the source that it has on its real interface, also on the outlet. Raises Untestable.
+
+        The rule goes into the checkpoints' table, and ends with it.
+        """
+        family = opening.family
+        ip = "ip" if family == 4 else "ip6"
+        ours = f'oifname "{self.outlet}" {opening.transport} sport {opening.source_port}'
+        hook = f"type nat hook postrouting priority {FIRST_NAT_PRIORITY}"
+        rule = f"{ours} snat to {format_address(family, source)}"
+        try:
+            sink.run_nft(f"table {ip} {sink.TABLE_NAME} {{ chain sources {{ {hook}; {rule}; }}; }}")
+        except MeshnetError as error:
+            raise Untestable("a NAT rule treats the temporary interface differently") from error
+        ends = (opening.source, opening.source_port), (opening.destination, opening.port)
+        may_match = conntrack.mentioning(family, (), [opening.source_port])
+        entries = conntrack.iter_entries(family, (conntrack.TCP, conntrack.UDP), may_match)
+        conntrack.delete_entries([entry for entry in entries if entry.original == ends])
 
     def _open_inlet(self, interface: str) -> _Inlet:
         for veth in self._testbed.veths:

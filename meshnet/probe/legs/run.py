@@ -288,7 +288,7 @@ class LegRun:
             return
         if kind_of(outcome).value == leg.predicted.disposition:
             outcome = "misrouted"
-        self._fail(leg, outcome, problem, firewall=loss.stop.firewall if loss.stop else "")
+        self._fail(leg, outcome, problem, firewall=loss.stop.firewall if loss.stop else "", guess=loss.guess)
 
     def _is_excused(self, leg: Leg, loss: Loss) -> bool:
         """Return whether a loss says nothing about real traffic."""
@@ -316,10 +316,10 @@ class LegRun:
         result = probe_result(self._as_probe(leg), leg.predicted.disposition)
         self.results.append(replace(result, leg=leg.kind.value, server_sees=server_sees))
 
-    def _fail(self, leg: Leg, outcome: str, problem: str, firewall: str = "") -> None:
+    def _fail(self, leg: Leg, outcome: str, problem: str, firewall: str = "", guess: str = "") -> None:
         self._failed.add(_group(leg))
         result = probe_result(self._as_probe(leg), outcome)
-        self.results.append(replace(result, leg=leg.kind.value, blocked_by=firewall, problem=problem))
+        self.results.append(replace(result, leg=leg.kind.value, blocked_by=firewall, problem=problem, guess=guess))
 
     def _judge_route_alone(self, leg: Leg, route: ReplyRoute) -> None:
         if fate := find_wrong_turn(leg.flow, route, route.mark):

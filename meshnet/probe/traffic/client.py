@@ -108,8 +108,7 @@ class ProbeClient:
 
 def send_raw(sender: Flow, segment: Segment) -> None:
     """Send one packet with the owner, cgroup and mark of ``sender``. Raises OSError if it has no route."""
-    with open_as_sender(sender, is_stray=True) as sock:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", sender.mark))
+    with open_with_mark(sender, is_stray=True) as sock:
         make_transparent(sock, segment.family)
         _send_from_source(sock, segment, segment_bytes(segment), port=0)
 
@@ -139,6 +138,13 @@ def open_as_sender(flow: Flow, *, is_stray: bool = False) -> socket.socket:
         sock = open_in_cgroup(flow.cgroup, lambda: _create_socket_as_owner(flow, is_stray=is_stray))
     # Close with a reset, so that TIME_WAIT doesn't block the source port for the next run.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    return sock
+
+
+def open_with_mark(flow: Flow, *, is_stray: bool = False) -> socket.socket:
+    """Return a socket like ``open_as_sender``, which also has the flow's mark."""
+    sock = open_as_sender(flow, is_stray=is_stray)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", flow.mark))
     return sock
 
 
