@@ -13,7 +13,7 @@ from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.hostname import join_host_port
 from meshnet.probe.outcome_kind import OutcomeKind
 from meshnet.probe.results import Verification
-from meshnet.probe.stage_results import Cause, Path, Status, Step
+from meshnet.probe.stage_results import Cause, ConnectionResult, Path, ReachResult, Status, Step
 
 WATCH_SECONDS = 10
 IPV6_ON_LOOPBACK = "net.ipv6.conf.lo.disable_ipv6"
@@ -46,10 +46,11 @@ def add_advice(target: Target, result: Verification) -> Verification:
     has_fix = result.causes or result.program_faults or result.rules_missing or result.routes_missing
     if has_fix or result.mismatch:
         result = replace(result, probes=tuple(replace(probe, guess="") for probe in result.probes))
-    failures = [attempt for attempt in result.attempts if attempt.status is Status.FAILED]
-    if has_fix or any(attempt.fix for attempt in failures) or any(entry.fix for entry in result.destinations):
+    connections: list[ConnectionResult | ReachResult] = [*result.attempts, *result.destinations]
+    failures = [connection for connection in connections if connection.status is Status.FAILED]
+    if has_fix or any(failure.fix for failure in failures):
         return result
-    if all(probe.ok for probe in result.probes) and not failures:  # a mismatch or a destination names its own place
+    if all(probe.ok for probe in result.probes) and not failures:  # a mismatch names its packet
         return result
     return replace(result, doctor_command=_doctor_command(target, result))
 

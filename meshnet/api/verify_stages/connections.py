@@ -55,8 +55,9 @@ def _reach(target: Target, spec: Spec, connector: Connector) -> Iterator[ReachRe
     listeners = sorted(target.programs.applications, key=lambda sock: sock.port not in named)
     applications = [owner_of(sock)._replace(mark=0) for sock in listeners]
     reacher = connector.reacher(applications, outbound_facts(target, spec))
-    pids = [sock.process.pid for sock in listeners if sock.process]
-    pids += [process.pid for process in processes_in(os.fstat(target.namespace.fd))]
+    listening = {sock.process.pid for sock in listeners if sock.process}
+    members = (process.pid for process in processes_in(os.fstat(target.namespace.fd)))
+    pids = sorted(members, key=lambda pid: pid not in listening)
     for destination in target.destinations:
         try:
             files = read_host_files(target.namespace.ref, pids, destination.name) if destination.name else None

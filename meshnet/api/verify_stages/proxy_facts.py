@@ -11,7 +11,7 @@ from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.diagnosis.envoy import ORIGINAL_DST, EnvoyListener
 from meshnet.diagnosis.envoy_filters import FAMILIES
 from meshnet.diagnosis.observe.proxies import sidecar
-from meshnet.probe.connect.outbound import OutboundFacts
+from meshnet.probe.connect.outbound_verdict import OutboundFacts
 from meshnet.probe.connect.request import ProxyFacts
 from meshnet.probe.stage_results import Cause
 

@@ -82,9 +82,8 @@ def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
     if settings.pod_specs is not None:
         on_node = {uid: settings.pod_specs[uid] for uid in subjects if uid in settings.pod_specs}
         command.append(f"--probe-pods={wire.pack_specs(on_node)}")
-        command += [
-            f"--probe-connect={port.replace('$', '$$')}" for port in settings.connect
-        ]  # the kubelet expands $(X)
+        # The kubelet would expand $(NAME) in a path.
+        command += [f"--probe-connect={port.replace('$', '$$')}" for port in settings.connect]
         command += [f"--probe-reach={destination}" for destination in settings.reach]
         capabilities += PROBE_CAPABILITIES
     return {

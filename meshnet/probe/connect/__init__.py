@@ -9,6 +9,7 @@
 
 For a port, ``request.py`` chooses the clients, and the control finds out how the application answers. ``visit.py`` then
 says the same through the proxy, ``answers.py`` compares the two answers, and ``verdict.py`` says what that proves.
+``outbound_verdict.py`` does that for the made-up servers.
 
 ``reach.py`` does the same for a real server, whose name ``names.py`` looks up, and ``reach_verdict.py`` judges it.
 """

@@ -9,16 +9,16 @@ from __future__ import annotations
 import secrets
 import socket
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 
 from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.packet_headers import UDP_HEADER_BYTES, Segment
 from meshnet.core.model.cidr import LOOPBACK, Family, format_address
 from meshnet.core.model.flow import Flow
 from meshnet.probe.connect.diversion import HELD, IP, LOOPED, attach_servers, diverting, has_counted
-from meshnet.probe.connect.outbound import outbound_result
-from meshnet.probe.outcome_kind import OutcomeKind
-from meshnet.probe.stage_results import ConnectionResult, Path, Status
+from meshnet.probe.connect.outbound_verdict import RCODES as RCODES
+from meshnet.probe.connect.outbound_verdict import RESOLVED, QueryEvidence, judge_query
+from meshnet.probe.connect.outbound_verdict import SERVFAIL as SERVFAIL
+from meshnet.probe.stage_results import ConnectionResult
 from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.client import open_as_sender
 from meshnet.probe.traffic.connections import readable
@@ -40,29 +40,13 @@ DOCKER_RESOLVER = "127.0.0.11"
 ONWARD = "onward"
 """The chain that counts the queries which the DNS proxy sends, wherever they go."""
 
-SERVFAIL = 2
-RCODES = {0: "an answer", SERVFAIL: "SERVFAIL", 3: "NXDOMAIN", 5: "REFUSED"}
-RESOLVED = (0, 3)
-
-
-@dataclass(slots=True)
-class _Evidence:
-    """``rcode`` is that of the reply. ``forwarded`` are the queries that reached the made-up resolver."""
-
-    forwarded: list[Segment]
-    rcode: int | None = None
-    is_refused: bool = False
-    has_looped: bool = False
-    is_held: bool = False
-    is_sent_on: bool = False
-
 
 def look_up(testbed: ProbeTestbed, flow: Flow, uplink: str) -> ConnectionResult:
     """Send the flow's query, and return the verdict. Replies arrive on ``uplink``. Call this in the pod."""
     attach_servers(testbed, uplink)
     label = "".join(secrets.choice("0123456789") for _ in range(LABEL_DIGITS))
     source_port = testbed.reserve(flow, testbed.client_ports())
-    evidence = _Evidence([])
+    evidence = QueryEvidence([])
     with ExitStack() as stack:
         for family in testbed.families:
             _divert(testbed, family, label, source_port, stack)
@@ -72,7 +56,7 @@ def look_up(testbed: ProbeTestbed, flow: Flow, uplink: str) -> ConnectionResult:
             evidence.is_held = any(has_counted(family, HELD) for family in testbed.families)
             evidence.is_sent_on = any(has_counted(family, ONWARD) for family in testbed.families)
     _forget(evidence.forwarded)
-    return _judge(flow, evidence, source_port, testbed.spec.dns.port)
+    return judge_query(flow, evidence, source_port, testbed.spec.dns.port)
 
 
 def _divert(testbed: ProbeTestbed, family: Family, label: str, source_port: int, stack: ExitStack) -> None:
@@ -92,7 +76,7 @@ def _divert(testbed: ProbeTestbed, family: Family, label: str, source_port: int,
     stack.enter_context(diverting(testbed, family, ours, leaving=leaving, looping=looping, held=held, extra=counting))
 
 
-def _converse(testbed: ProbeTestbed, flow: Flow, label: str, source_port: int, evidence: _Evidence) -> None:
+def _converse(testbed: ProbeTestbed, flow: Flow, label: str, source_port: int, evidence: QueryEvidence) -> None:
     query = dns_message.build_query(f"{label}.invalid", dns_message.A)
     with testbed.peer.entered():
         resolver = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ALL_PROTOCOLS))
@@ -114,7 +98,7 @@ def _converse(testbed: ProbeTestbed, flow: Flow, label: str, source_port: int, e
             evidence.is_refused = True
 
 
-def _answer(testbed: ProbeTestbed, resolver: socket.socket, evidence: _Evidence) -> None:
+def _answer(testbed: ProbeTestbed, resolver: socket.socket, evidence: QueryEvidence) -> None:
     """Answer a frame on the temporary link. Frames, unlike a socket, serve any address and port."""
     segment = parse_frame(resolver.recv(MAX_DATAGRAM_BYTES))
     query = dns_message.parse_query(segment.payload) if segment and segment.transport == "udp" else None
@@ -134,31 +118,3 @@ def _forget(forwarded: list[Segment]) -> None:
         may_match = conntrack.mentioning(segment.family, (), [segment.source_port])
         entries = conntrack.iter_entries(segment.family, (socket.IPPROTO_UDP,), may_match)
         conntrack.delete_entries([entry for entry in entries if entry.original == ends])
-
-
-def _judge(flow: Flow, evidence: _Evidence, source_port: int, proxy_port: int) -> ConnectionResult:
-    def result(status: Status, kind: OutcomeKind, problem: str = "", **details: str) -> ConnectionResult:
-        return outbound_result(flow, status, kind, problem, path=Path.DNS, **details)
-
-    if any((query.source, query.source_port) == (flow.source, source_port) for query in evidence.forwarded):
-        return result(Status.FAILED, OutcomeKind.DIRECT, "the query goes to the resolver directly")
-    if evidence.rcode is not None and evidence.rcode in RESOLVED:
-        stand_in = "resolver" if evidence.forwarded else ""
-        return result(Status.PASSED, OutcomeKind.DNS_PROXY, answer=RCODES[evidence.rcode], stand_in=stand_in)
-    if evidence.has_looped:
-        problem = "the DNS proxy's own query is sent back to the DNS proxy"
-        fix = "give the DNS proxy a user or group that `sidecar` names, and a resolver other than itself"
-        return result(Status.FAILED, OutcomeKind.MISROUTED, problem, fix=fix)
-    if evidence.is_refused:
-        return result(Status.FAILED, OutcomeKind.REJECTED, f"the query to the DNS proxy's port {proxy_port} is refused")
-    if evidence.is_held:
-        return result(Status.SKIPPED, OutcomeKind.OTHER, "the DNS proxy's query cannot be led to a made-up resolver")
-    if evidence.is_sent_on and not evidence.forwarded and evidence.rcode in (None, SERVFAIL):
-        return result(Status.FAILED, OutcomeKind.DROPPED, "the DNS proxy passes the query on, but no resolver gets it")
-    if evidence.rcode is not None:
-        error = RCODES.get(evidence.rcode, f"error {evidence.rcode}")
-        reason = f"the DNS proxy answers {error}, which may be its policy for an unknown name"
-        return result(Status.SKIPPED, OutcomeKind.OTHER, reason)
-    if evidence.forwarded:
-        return result(Status.FAILED, OutcomeKind.LOST_REPLY, "the resolver answers, but the application gets no reply")
-    return result(Status.FAILED, OutcomeKind.DROPPED, "the DNS proxy neither answers the query nor passes it on")

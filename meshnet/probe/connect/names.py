@@ -15,7 +15,8 @@ from meshnet.core.model.errors import describe_error
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.value import replace
 from meshnet.probe.connect.endpoints import Destination
-from meshnet.probe.connect.lookup import MAX_DATAGRAM_BYTES, RCODES, TRIES, TRY_SECONDS
+from meshnet.probe.connect.lookup import MAX_DATAGRAM_BYTES, TRIES, TRY_SECONDS
+from meshnet.probe.connect.outbound_verdict import RCODES
 from meshnet.probe.traffic.client import open_with_mark
 from meshnet.probe.traffic.connections import readable
 from meshnet.proxy.dns.host_files import HostFiles

@@ -34,7 +34,7 @@ from meshnet.probe.connect.answers import BAD_REQUEST, Kind, Opening, client_hel
 from meshnet.probe.connect.control import GREETING_SECONDS, connect, read_answer, send
 from meshnet.probe.connect.endpoints import Destination
 from meshnet.probe.connect.names import Lookup, Reply, ask_resolver, resolve
-from meshnet.probe.connect.outbound import OutboundFacts
+from meshnet.probe.connect.outbound_verdict import OutboundFacts
 from meshnet.probe.connect.reach_verdict import (
     Call,
     Verdict,

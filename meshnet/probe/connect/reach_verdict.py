@@ -154,9 +154,7 @@ def _judge_unseen(direct: Call, relayed: Call, contrast: str, *, relays_anything
         return PASSED
     if answer.data and not is_same and direct.is_served:
         return _failed(contrast)
-    return Verdict(
-        Status.SKIPPED, f"the application gets {answer}, but its connection was not seen to reach the server"
-    )
+    return Verdict(Status.SKIPPED, f"the application gets {answer}, but the server was not seen to get the connection")
 
 
 def other_opening(direct: Call, relayed: Call) -> Opening | None:

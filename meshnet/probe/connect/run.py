@@ -24,7 +24,8 @@ from meshnet.probe.connect.client import attach_client, client_socket
 from meshnet.probe.connect.control import PATIENT_SECONDS, Control, needs_proxy_header, run_control, run_line_control
 from meshnet.probe.connect.endpoints import ApplicationPort
 from meshnet.probe.connect.lookup import look_up
-from meshnet.probe.connect.outbound import OutboundFacts, call_server, outbound_result
+from meshnet.probe.connect.outbound import call_server
+from meshnet.probe.connect.outbound_verdict import OutboundFacts, outbound_result
 from meshnet.probe.connect.reach import Reacher
 from meshnet.probe.connect.request import (
     ProxyFacts,
@@ -73,9 +74,8 @@ class Connector:
             requests = [replace(request, path=port.path) for request in self._admitted(requests)]
             with self._testbed(self.families) as testbed:
                 tried = _PortTest(testbed, self.scene, proxy).run(requests)
-            results += [
-                replace(result, no_remote_client=why_no_remote_client(self.scene, requests)) for result in tried
-            ]
+            reason = why_no_remote_client(self.scene, requests)
+            results += [replace(result, no_remote_client=reason) for result in tried]
             if any(result.status is Status.FAILED for result in results):
                 break
         return results
@@ -285,5 +285,5 @@ def _speaking_http(control: Control) -> Control:
 
 
 def _needs_slow_answer(result: ConnectionResult, evidence: Evidence) -> bool:
-    """Return whether the application has reacted only through the proxy, so that the control may have been too short."""
+    """Return whether the application has reacted only through the proxy, so the control may have been too short."""
     return result.status is not Status.PASSED and evidence.is_accepted and evidence.has_answer

@@ -51,15 +51,16 @@ class Verdicts:
                 reason = "the proxy refuses this client but not another, which may be its policy"
                 result = replace(result, status=Status.SKIPPED, kind=OutcomeKind.OTHER, problem=reason)
             if self.request.path and (result.status is Status.PASSED or not is_served):
-                result = self._demand_good_answer(result, evidence.answer)
+                result = self._demand_good_answer(result, evidence)
             results.append(result)
         return results
 
     def _is_served(self, result: ConnectionResult, answer: Answer) -> bool:
         return result.status is Status.PASSED and (answer.is_good or not self.request.path)
 
-    def _demand_good_answer(self, result: ConnectionResult, answer: Answer) -> ConnectionResult:
-        """Return the stricter result for a port whose path must answer. ``answer`` is what the client got."""
+    def _demand_good_answer(self, result: ConnectionResult, evidence: Evidence) -> ConnectionResult:
+        """Return the stricter result for a port whose path must answer."""
+        answer = evidence.answer
         direct = self.control.answer
         if result.status is Status.FAILED or answer.is_good:
             return result
@@ -71,7 +72,7 @@ class Verdicts:
             problem = f"{request} gets {answer}"
             if direct is not None and str(direct) == str(answer):
                 problem += " from the application, also without the proxy"
-        elif answer.status or (answer.kind is Kind.CLOSED and self.proxy.has_policy):
+        elif answer.status or (answer.kind is Kind.CLOSED and (self.proxy.has_policy or evidence.is_accepted)):
             problem = f"{request} gets {answer}: {result.problem}"
         elif direct is not None and direct.status > BAD_REQUEST and direct.status not in ACCESS_DENIED:
             problem = f"{request} gets {direct} from the application, without the proxy"
@@ -272,9 +273,8 @@ class Verdicts:
         if self._may_be_policy(answer):
             return self.untested(f"the proxy answers {answer} itself, which may be its policy for this client")
         if answer.status:
-            is_fault = answer.status_class <= StatusClass.SERVER_ERROR or (
-                direct is not None and is_worse(answer, direct)
-            )
+            is_worse_off = direct is not None and is_worse(answer, direct)
+            is_fault = is_worse_off or answer.status_class <= StatusClass.SERVER_ERROR
         else:
             is_fault = direct is not None and answer.data != direct.data and not self.proxy.has_policy
         if is_fault:

@@ -226,7 +226,7 @@ def test_a_firewall_may_drop_only_unused_ports(pod, start, hook):
 
 
 def test_what_cannot_be_connected_to(pod):
-    for ports in (0, [65536], "80", [True]):
+    for ports in (0, [65536], "80 ", [True]):
         with pytest.raises(InvalidValue, match="connect"):
             meshnet.verify(netns=pod.name, connect=ports)
     with pytest.raises(UsageError, match="Host spec"):

@@ -52,7 +52,9 @@ class World(contextlib.ExitStack):
         self.folder = folder
 
     def start(self, setup):
-        return self.enter_context(RunningPod(self.pod, setup, self.folder)).start()
+        running = self.enter_context(RunningPod(self.pod, setup, self.folder)).start()
+        running.start_servers(None)  # so that the only application is this test's
+        return running
 
     def start_resolver(self):
         record = f"--host-record=db.shop.test,{ELSEWHERE[4]},{ELSEWHERE[6]}"
@@ -154,8 +156,10 @@ def test_a_path_must_answer(pod, world, handler, flags, status, advice):
 
 @pytest.mark.parametrize("backend", ["iptables-nft", pytest.param("iptables-legacy", marks=long)])
 def test_a_pod_with_dockers_bridge_passes(pod, scratch, tmp_path, backend):
-    pod.add_veth("port", {}, {}, peer=scratch())
-    sh(pod.pod, "ip link add docker0 up type bridge && ip link set port master docker0")
+    inner = scratch()
+    sh(pod.pod, "ip link add docker0 up type bridge")
+    sh(pod.pod, f"ip link add port up master docker0 type veth peer name eth0 netns {inner.ref.text}")
+    sh(inner, "ip link set eth0 up")
     sh(pod.pod, "ip address add 172.17.0.1/16 dev docker0; sysctl -qew net.bridge.bridge-nf-call-iptables=0")
     sh(pod.pod, f"{backend} -t nat -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE")
     with World(pod, tmp_path) as world:
