@@ -31,9 +31,9 @@ from meshnet.core.kernel.netns import namespace_ref
 from meshnet.kube import wire
 from meshnet.kube.scan import host
 from meshnet.kube.scan.targets import Target
-path, specs = sys.argv[1:]
+path, specs, *reach = sys.argv[1:]
 host.find_targets = lambda: ([Target(name="web", ref=namespace_ref(path), inode=os.stat(path).st_ino, pod_uid="1")], 0)
-print(*host.scan_for_plugin(["1"], 100, snapshots=False, specs=wire.unpack_specs(specs)))
+print(*host.scan_for_plugin(["1"], 100, snapshots=False, specs=wire.unpack_specs(specs), reach=reach))
 """
 
 
@@ -61,17 +61,19 @@ def test_only_the_manifest_knows_a_setting_whose_rule_is_gone(istio_pod, tmp_pat
 
 
 def test_a_job_can_probe_with_its_privileges(istio_pod):
-    def kinds(specs):
+    def kinds(specs, *reach):
         capabilities = ",".join(f"+{name.lower()}" for name in (*CAPABILITIES, *PROBE_CAPABILITIES))
         read_only = 'mount --bind -o ro /proc/sys /proc/sys && exec "$@"'
         prefix = ("unshare", "--mount", "sh", "-c", read_only, "sh", "setpriv", f"--bounding-set=-all,{capabilities}")
-        line = output_of([*prefix, sys.executable, "-c", JOB, f"/run/netns/{istio_pod.name}", wire.pack_specs(specs)])
+        arguments = (f"/run/netns/{istio_pod.name}", wire.pack_specs(specs), *reach)
+        line = output_of([*prefix, sys.executable, "-c", JOB, *arguments])
         checkup = wire.parse_entry(line).checkup
         assert "probes" not in [entry.kind for entry in checkup.unseen], checkup.unseen
         return [problem.kind for problem in checkup.problems]
 
     sh(istio_pod.pod, LOSE_EXCLUSION)
     assert kinds({})[0] == "verified"
+    assert kinds({}, "10.77.0.1:81")[0] == "verify-failed"  # nothing listens there
     assert kinds({"1": json.dumps(to_document(certain_spec(MANIFEST)))})[0] == "verify-failed"
 
 

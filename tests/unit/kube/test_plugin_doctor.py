@@ -312,6 +312,15 @@ def test_only_verify_lets_a_job_send_probes(plugin, cluster, flags):
     assert ("SETUID" in container["securityContext"]["capabilities"]["add"]) == bool(flags)
 
 
+def test_a_job_makes_only_the_connections_that_are_named(plugin, cluster):
+    flags = ("doctor", "--dry-run", "--connect", "80/$(X)", "--reach", "db:5432")
+    job = next(yaml.safe_load_all(plugin(cluster, *flags, "--verify")[1]))
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert container["command"][-2:] == ["--probe-connect=80/$$(X)", "--probe-reach=db:5432"]
+    assert "need --verify" in plugin(cluster, *flags)[2]
+    assert "HOST:PORT" in plugin(cluster, *flags, "--verify", "--reach", "db")[2]
+
+
 @pytest.mark.parametrize(
     ("checkup", "state", "text"),
     [

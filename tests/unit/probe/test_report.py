@@ -8,13 +8,15 @@ import pytest
 from meshnet.core.model import value
 from meshnet.probe.outcome_kind import Outcome, OutcomeKind
 from meshnet.probe.results import ProbeResult, Verification
-from meshnet.probe.stage_results import ConnectionResult, FaultKind, ProgramFault, Status
+from meshnet.probe.stage_results import ConnectionResult, FaultKind, ProgramFault, ReachResult, Status, Step
 from tests.unit.simulate.pods import inbound_flow
 
 PROBE = ProbeResult("inbound", inbound_flow(), "direct", "inbound.mode", "direct")
 PASSED = ConnectionResult(80, "10.0.0.2", "203.0.113.200", Status.PASSED, OutcomeKind.INBOUND_PROXY, "203.0.113.200")
 UNTESTED = replace(PASSED, port=81, status=Status.SKIPPED, problem="why")
 FAILED = replace(PASSED, port=82, status=Status.FAILED, kind=OutcomeKind.REJECTED, problem="why")
+REACHED = ReachResult("db:1", Status.PASSED, Step.PROXY)
+GETS_THROUGH = "ok: traffic gets through to port 80, and the application saw the client's address"
 
 
 @pytest.mark.parametrize(
@@ -22,9 +24,24 @@ FAILED = replace(PASSED, port=82, status=Status.FAILED, kind=OutcomeKind.REJECTE
     [
         ({}, "ok: the rules are right"),
         ({"has_stand_ins": True}, "ok: the rules are right; no proxy is running"),
+        ({"connections": (PASSED,)}, f"{GETS_THROUGH}; nothing outside the pod was tested"),
+        ({"connections": (PASSED,), "destinations": (REACHED,) * 2}, f"{GETS_THROUGH}; the pod reaches db:1"),
         (
-            {"connections": (PASSED,)},
-            "ok: traffic gets through to port 80, and the application saw the client's address",
+            {
+                "connections": (PASSED,),
+                "attempts": (replace(PASSED, no_remote_client="why"),),
+                "destinations": (REACHED,),
+            },
+            f"{GETS_THROUGH}; no remote client could be tried, because why; the pod reaches db:1",
+        ),
+        ({"destinations": (REACHED,)}, "ok: the rules are right, and the pod reaches db:1"),
+        (
+            {"destinations": (replace(REACHED, status=Status.SKIPPED, problem="why"),)},
+            "ok: the rules are right, but db:1 could not be tested: why",
+        ),
+        (
+            {"destinations": (REACHED, ReachResult("db:2", Status.FAILED, Step.LOOKUP, problem="why"))},
+            "failed: the pod does not reach db:2: in the lookup, why",
         ),
         ({"connections": (PASSED, UNTESTED)}, "ok: the rules are right, but port 81 could not be tested: why"),
         ({"connections": (PASSED, UNTESTED, FAILED)}, "failed: traffic does not get through: on port 82, why"),
