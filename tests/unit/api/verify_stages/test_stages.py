@@ -2,13 +2,23 @@
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from meshnet.api.verify_stages import conclusions, connections, first_packets, known_differences, programs, running
+from meshnet.api.verify_stages import (
+    conclusions,
+    connections,
+    coverage,
+    first_packets,
+    known_differences,
+    probes,
+    programs,
+    running,
+)
 from meshnet.api.verify_stages.proxy_facts import inbound_facts, outbound_facts
 from meshnet.api.verify_stages.running import RunningPrograms
-from meshnet.api.verify_stages.target import CannotRun
+from meshnet.api.verify_stages.target import CannotRun, Target
 from meshnet.core.compiler.earlier import LOCALHOST_GUARDS
 from meshnet.core.kernel.netns import NamespaceRef
 from meshnet.core.model import value
@@ -21,6 +31,7 @@ from meshnet.diagnosis.envoy_filters import FilterChain, ListenerFilters
 from meshnet.diagnosis.mutual_tls import MutualTls, PortTls
 from meshnet.diagnosis.observe.processes import Programs
 from meshnet.diagnosis.observe.proxies import sidecar
+from meshnet.probe.cases.subject import Subject
 from meshnet.probe.connect.endpoints import ApplicationPort
 from meshnet.probe.connect.outbound_verdict import OutboundFacts
 from meshnet.probe.connect.request import ProxyFacts
@@ -286,12 +297,12 @@ def test_which_connection_decides(monkeypatch):
 def test_an_older_pod_is_not_probed_for_guards_that_it_never_had(monkeypatch):
     guard = replace(PROBE, spec_field="inbound.connectTo")
     monkeypatch.setattr(first_packets, "_probe_pod", lambda *_: (Verification((PROBE, guard)), True))
-    for text, installed, probes in [
+    for text, installed, expected in [
         ("", set(), (PROBE,)),
         ("", set(LOCALHOST_GUARDS), (PROBE, guard)),
         ("inbound: {connectTo: loopback, ports: [8080]}", set(), (PROBE, guard)),
     ]:
-        assert first_packets.send_first_packets(target(text, installed_ids=installed)) == (Verification(probes), True)
+        assert first_packets.send_first_packets(target(text, installed_ids=installed)) == (Verification(expected), True)
     idle = target(installed_ids=set(), scene=scene(proxy_sockets=()))
     assert first_packets.send_first_packets(idle).result.has_stand_ins
 
@@ -318,12 +329,12 @@ def test_when_first_packets_are_traced(monkeypatch):
 
 def test_a_stand_in_is_named_only_if_a_probe_used_it():
     stand_ins = [ListenerConfig("proxy", 4, "tcp", port) for port in (1, 2, 3)]
-    probes = [
+    sent = [
         replace(PROBE, port=1),
         replace(PROBE, port=2),
         replace(PROBE, port=2, flow=value.replace(FLOW, family=6)),
     ]
-    assert [line.partition(",")[0] for line in first_packets._describe_stand_ins(stand_ins, probes)] == [
+    assert [line.partition(",")[0] for line in first_packets._describe_stand_ins(stand_ins, sent)] == [
         "no proxy listens on port 1",
         "no proxy listens on port 2 for TCP over IPv4",
     ]
@@ -351,3 +362,42 @@ def test_what_another_mesh_may_do_differently():
             Leg(kind, flow, Prediction(predicted, "")) for kind in (LegKind.PROXY_TO_SERVER, LegKind.CLIENT_TO_PROXY)
         ]
         assert known_differences.select_legs(foreign, legs) == legs[: 1 if is_excused else 2]
+
+
+def test_only_probes_that_pass_unhindered_prove_rules(monkeypatch):
+    def run_stage(first, legs):
+        proof = Mock(unproven=tuple)
+        monkeypatch.setattr(coverage, "Proof", lambda *_: proof)
+        monkeypatch.setattr(probes, "send_first_packets", lambda _: (Verification(first), False))
+        monkeypatch.setattr(probes, "probe_legs", lambda *_: Verification(legs))
+        monkeypatch.setattr(probes, "_probe_later_packets", lambda *_: Verification(notices=("later",)))
+        pod = target(session=Mock(untouched_rules=lambda _: ()), specs=(), counters_before=())
+        pod.subject.intent = SimpleNamespace(sidecar=pod.spec, captures=())
+        result = probes.send_probes(pod)
+        assert result.probes == (*first, *legs)
+        return proof.add_probes.call_args.args[0], result.notices
+
+    for name in ("_check_settings", "_probe_clashes"):
+        monkeypatch.setattr(probes, name, lambda _: Verification())
+    monkeypatch.setattr(probes, "missed_clients", lambda *_: ())
+    leg, outside = (replace(PROBE, leg=kind) for kind in (LegKind.CLIENT_TO_PROXY, LegKind.PROXY_TO_SERVER))
+    blocked = replace(PROBE, blocked_by="wall")
+    assert run_stage((PROBE, blocked), (leg, outside, LOST)) == ({PROBE: False, leg: True}, ("later",))
+    assert run_stage((LOST,), ()) == ({}, ())
+    with pytest.raises(CannotRun):
+        run_stage((), ())
+
+
+def test_a_running_pod_is_probed_only_in_the_families_that_it_uses(monkeypatch):
+    def fitted(pod, *, has_hosts=False, is_foreign=False):
+        found = Target.__new__(Target)
+        vars(found).update(spec=spec(), pod_spec=spec(), scene=pod, has_foreign_rules=is_foreign, namespace=None)
+        subject = found._fit_to_scene(Subject("", None, (4, 6), spec(), has_hosts))
+        return subject.families, subject.backends
+
+    monkeypatch.setattr("meshnet.host.health.proxies.read_applications", lambda *_: ())
+    monkeypatch.setattr("meshnet.api.verify_stages.target.locate", lambda *_: ["backend"])
+    idle = scene(proxy_sockets=())
+    assert fitted(scene()) == fitted(idle, is_foreign=True) == ((4,), ())
+    assert fitted(idle) == ((4, 6), ())
+    assert fitted(scene(), has_hosts=True) == ((4, 6), ("backend",))

@@ -275,7 +275,8 @@ def test_a_port_gets_further_connections_only_while_it_is_unclear(application, m
         test = run._PortTest(SimpleNamespace(spec=SPEC, layout=LAYOUT), scene(), ProxyFacts(frozenset(), **proxy))
         return [f"{result.status} {result.problem}" for result in test.run([replace(REQUEST, path=path)] * 2)]
 
-    monkeypatch.setattr(run, "attach_client", lambda *_: None)
+    attached = []
+    monkeypatch.setattr(run, "attach_client", lambda _, flows: attached.extend(flows))
     monkeypatch.setattr(run, "client_socket", lambda *_: nullcontext())
     web, refusal = {b"GET": http(200)}, {Opening.HTTP: Evidence(answer=CLOSED)}
     needs_header = {b"GET": http(400), b"PROXY": http(200)}
@@ -318,6 +319,7 @@ def test_a_port_gets_further_connections_only_while_it_is_unclear(application, m
         ),
     ]:
         assert len(found) == count and found[0].startswith(start), found
+    assert set(attached) == {FLOW}
 
 
 def test_a_made_up_call_never_goes_to_a_real_server(monkeypatch):

@@ -44,11 +44,19 @@ class Kernel:
 
     def __init__(self, leg, changes, tproxy, stop):
         self.leg, self.changes = leg, changes
-        self.tproxy_port, self.find_stop = lambda: tproxy, lambda: stop
+        self.tproxy_port, self.find_stop = lambda: tproxy if self.is_in_trace(changes) else None, lambda: stop
         self.sent = []
         self.count = 0
         self.outlet = "eth0"
-        self.reset = self.has_packets = lambda: None
+        self.has_packets = lambda: False
+        self.sighted = []
+
+    def reset(self):
+        self.sighted.clear()
+
+    def is_in_trace(self, changes):
+        """With "bypass", only the SYN meets the TPROXY rule."""
+        return "bypass" not in changes or any(packet.flag_bits == SYN for packet in self.sighted)
 
     def inject(self, _interface, packet, _mac=None):
         self.sent.append(packet)
@@ -60,6 +68,7 @@ class Kernel:
         packets += [segment(server, client, SYN | ACK, acknowledged=(5000 << 8) + 1)]
         packets += [segment(client, server, flags, sequence=(5000 << 8) + 1) for flags in (ACK, ACK | 8)]
         packet = next(filter(is_wanted, packets))
+        self.sighted.append(packet)
         is_local = self.leg.has_local_server if packet.source == flow.source else self.leg.has_local_client
         change = dict(self.changes.get(self.count, {}))
         self.count += 1
@@ -70,7 +79,18 @@ class Kernel:
 
 @pytest.fixture
 def play(monkeypatch):
-    def run_leg(leg, changes=None, *, tproxy=None, stop=None, error="", route="route", connects=True, outlet="eth0"):
+    def run_leg(
+        leg,
+        changes=None,
+        *,
+        tproxy=None,
+        stop=None,
+        error="",
+        route="route",
+        connects=True,
+        outlet="eth0",
+        cookies=False,
+    ):
         kernel = Kernel(leg, changes or {}, tproxy, stop)
         kernel.outlet = outlet
         kernel.detour = lambda *_: nullcontext()
@@ -89,7 +109,7 @@ def play(monkeypatch):
         monkeypatch.setattr(exchange.conntrack, "reply_ends", lambda *_: route)
         listeners = (*scene().listeners, replace(APPLICATION, transport="udp"))
         proxies = [ListenerConfig("inbound-proxy", 4, "tcp", 15006)]
-        stage = Stage(kernel, kernel, listeners, proxies, Identity(1337, 1337), False, {})
+        stage = Stage(kernel, kernel, listeners, proxies, Identity(1337, 1337), cookies, {})
         try:
             return f"{Exchange(stage, leg, 5000).play()} after {kernel.count} packets"
         except Loss as loss:
@@ -143,6 +163,8 @@ def test_each_loss_is_named(play):
         (play(TO_APPLICATION, {2: {"port": 81}}), "the handshake's last ACK does not go where its SYN went."),
         (play(TO_SERVER, {3: delivered}), "the request does not go where its SYN went."),
         (play(TO_APPLICATION, {5: leaves}), "the response leaves by eth0 instead of going back to the proxy."),
+        (play(TO_PROXY, tproxy=15006, cookies=True), "after 6 packets"),
+        (play(TO_PROXY, {"bypass": True}, tproxy=15006, cookies=True), "tcp_syncookies is 2."),
         (play(TO_SERVER, outlet="out"), "keeps the probe from the temporary interface"),
         (play(TO_SERVER, {1: {"exit": "out"}}, outlet="out"), "after 7 packets"),
         (play(TO_SERVER, {1: {"exit": "out", "source": 7}}, outlet="out"), "after 8 packets"),  # Docker's MASQUERADE
