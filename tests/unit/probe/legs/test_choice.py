@@ -68,7 +68,7 @@ def test_where_the_proxy_connects_to():
     borrowed = (Connection("tcp", 4, REMOTE, 1, LOCALHOST, 8080),)
     for text, pod, expected in [
         ("", scene(LOCAL), {("10.0.0.2", SPARE_PORT)}),
-        ("inbound: {connectTo: loopback, ports: [8080]}", scene(LOCAL), {("127.0.0.1", 8080)}),
+        ("inbound: {connectTo: loopback, ports: [81, 8080]}", scene(LOCAL), {("127.0.0.1", 8080)}),
         ("", scene(LOCAL, borrowed=borrowed), {("127.0.0.1", 8080)}),
         ("inbound: {ports: [81]}", scene(), {("10.0.0.2", 81)}),
         ("", scene(attachments=()), {("198.18.0.1", 8080)}),
