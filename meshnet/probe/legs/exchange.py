@@ -150,7 +150,7 @@ class Exchange:
         if departure.exit == outside.outlet:
             return departure.segment
         detoured = self._open_on_detour()
-        if detoured.source != departure.segment.source:
+        if detoured.source not in (self._flow.source, departure.segment.source):
             # MASQUERADE, such as Docker's, drops a connection whose later packets leave by another interface.
             outside.keep_source(self._opening, departure.segment.source)
             detoured = self._open_on_detour()
