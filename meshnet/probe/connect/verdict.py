@@ -72,6 +72,7 @@ class Verdicts:
             problem = f"{request} gets {answer}"
             if direct is not None and str(direct) == str(answer):
                 problem += " from the application, also without the proxy"
+                result = replace(result, fix="repair the application, or name a path that it serves")
         elif answer.status or (answer.kind is Kind.CLOSED and (self.proxy.has_policy or evidence.is_accepted)):
             problem = f"{request} gets {answer}: {result.problem}"
         elif direct is not None and direct.status > BAD_REQUEST and direct.status not in ACCESS_DENIED:

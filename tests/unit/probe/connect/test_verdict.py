@@ -179,7 +179,7 @@ def test_the_clients_of_a_port_together():
         (verdicts(request=HEALTH), [Evidence(answer=http(403))], ["failed|GET /ok gets HTTP 403: the proxy answers"]),
         (verdicts(request=HEALTH, has_policy=True), [refused], ["failed|policy"]),
         (verdicts(request=HEALTH), [relayed(CLOSED, is_closed_by_server=True)], ["failed|GET /ok"]),
-        (verdicts(http(404), request=HEALTH), [relayed(http(404))], ["failed|also without the proxy"]),
+        (verdicts(http(404), request=HEALTH), [relayed(http(404))], ["failed|also without the proxy|repair"]),
         (verdicts(http(500), request=HEALTH), [relayed(http(404))], ["failed|gets HTTP 404 fix"]),
         (verdicts(CLOSED, request=HEALTH), [relayed(CLOSED)], ["failed|a closed connection from the application"]),
         (verdicts(TLS, Opening.TLS, request=HEALTH), [relayed(TLS)], ["skipped|was not sent"]),
