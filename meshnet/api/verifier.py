@@ -15,6 +15,7 @@ from meshnet.api.verify_stages.probes import send_probes
 from meshnet.api.verify_stages.rules import NO_CLASH_RULES as NO_CLASH_RULES
 from meshnet.api.verify_stages.rules import NO_SEAL as NO_SEAL
 from meshnet.api.verify_stages.rules import check_rules
+from meshnet.api.verify_stages.socket_hooks import check_socket_hooks
 from meshnet.api.verify_stages.target import LOOPBACK_DOWN as LOOPBACK_DOWN
 from meshnet.api.verify_stages.target import CannotRun, Target
 from meshnet.core.kernel.netns import Namespace
@@ -75,6 +76,7 @@ class Verifier:
             spec = as_its_writer_read_it(self.session, self.spec)
             target = Target(self.session, spec, self.origin, self.peer, self.progress, self.ports, self.destinations)
             parts = [_run_stage(name, target) for name in STAGES]
+            parts.append(check_socket_hooks(target))
         record_probes(self.session, target.counters_before)
         result = merge(Verification(backend=self.session.backend, notices=tuple(target.notices)), *parts)
         return add_advice(target, overrule_deductions(result))

@@ -27,7 +27,7 @@ BUNDLED_PROGRAM_DIRS = {
 
 MULTUS_SHIM = "multus-shim"
 MULTUS_KEY = re.compile(rb"github\.com/containernetworking/cni\tv1\.(?:[3-9]|[1-9][0-9])\.")
-"""Multus has read the folder since it has used libcni 1.3. Its shim is on the node, and lists the daemon's libraries."""
+"""Multus has read the folder since it has used libcni 1.3. Its shim on the node lists its libraries."""
 
 Fingerprint = tuple[int, ...]
 

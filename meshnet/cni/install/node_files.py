@@ -168,7 +168,7 @@ def file_fingerprint(path: str) -> tuple[int, ...]:
 
 def tree_fingerprint(directory: str) -> object:
     """Return a value that changes along with ``directory_digest``, without reading a file."""
-    fingerprints = {}
+    fingerprints: dict[str, tuple[int, ...]] = {}
     for parent, subdirectories, files in os.walk(directory):
         subdirectories[:] = set(subdirectories) - {"__pycache__"}
         fingerprints |= {f"{parent}/{name}": file_fingerprint(f"{parent}/{name}") for name in files}

@@ -14,7 +14,7 @@ import platform
 import re
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from meshnet.core.kernel import cgroups, debug, libc
@@ -43,35 +43,34 @@ QUERY = struct.Struct("=IIIIQI4x")
 """The cgroup, the attach type, two sets of flags, room for ids, and the number of programs."""
 
 
-def read_connect_hooks(namespace: Namespace, pids: Sequence[int], peers: Iterable[Destination] = ()) -> ConnectHooks:
-    """Return what happens to the connections of these processes of a namespace.
-
-    ``peers`` are destinations of its open connections. A rewrite of one counts, but they needn't be Services.
-    """
+def read_connect_hooks(namespace: Namespace, pids: Sequence[int]) -> ConnectHooks:
+    """Return what happens to the connections of these processes of a namespace."""
     pids = pids[:MAX_PROCESSES]
-    hooks = {directory: _has_hook(directory) for directory in map(_cgroup_directory, pids or [os.getpid()])}
+    hooks = {directory: _has_hook(directory) for directory in set(map(_cgroup_directory, pids or [os.getpid()]))}
     hooked = [directory for directory, has_hook in hooks.items() if has_hook]
     if not hooked and None not in hooks.values():
         return ConnectHooks()
-    peers = list(islice(dict.fromkeys(peers), MAX_REWRITES))
+    senders = [*pids, os.getpid()] if namespace.is_current else pids
 
     def job() -> bytes:
-        services = _named_services([*pids, os.getpid()] if namespace.is_current else pids)
-        with debug.suppress(OSError, IndexError), open(f"{hooked[0]}/cgroup.procs", "w", encoding="ascii") as file:
-            file.write("0")  # if that fails, this process usually has the same hook from the root cgroup
+        services = _named_services(senders)
+        if hooked:
+            _join(hooked[0])
         with namespace.entered():
-            backends = [(destination, _real_destination(destination)) for destination in (*services, *peers)]
-        has_tried_service = any(backend for _, backend in backends[: len(services)])
-        return json.dumps([has_tried_service, backends]).encode()
+            return json.dumps([(service, _real_destination(service)) for service in services]).encode()
 
-    try:
-        has_tried_service, backends = json.loads(start_job("testing connect()", job, timeout=TIMEOUT_SECONDS).job_result())
-    except (MeshnetError, OSError, ValueError) as error:
-        debug.log_discarded(error)
-        return ConnectHooks(is_untested=bool(hooked))
-    rewrites = [Rewrite(*asked, *backend[1:]) for asked, backend in backends if backend and backend != asked]
-    is_untested = bool(hooked) and not (has_tried_service or rewrites)
-    return ConnectHooks(tuple(dict.fromkeys(rewrites))[:MAX_REWRITES], is_untested)
+    results = []
+    with debug.suppress(MeshnetError, OSError, ValueError):  # the pod's cgroup may be frozen
+        results = json.loads(start_job("testing connect()", job, timeout=TIMEOUT_SECONDS).job_result())
+    tried = [(service, backend) for service, backend in results if backend]
+    rewrites = tuple(Rewrite(*service, *backend[1:]) for service, backend in tried if backend != service)
+    return ConnectHooks(rewrites, is_untested=bool(hooked) and not tried)
+
+
+def _join(cgroup: str) -> None:
+    """Move this process to a cgroup. If that fails, it usually has the same hook from the root cgroup."""
+    with debug.suppress(OSError), open(f"{cgroup}/cgroup.procs", "w", encoding="ascii") as file:
+        file.write("0")
 
 
 def _cgroup_directory(pid: int) -> str:
