@@ -103,9 +103,7 @@ def _describe_failure(result: Findings) -> str:
         return result.mismatch
     if not (result.probes or result.has_failures()):
         return "nothing was tested, because no rule of the spec can be probed here"
-    if not result.probes:
-        return "a rule or route is missing"
-    return "the probes get through, but a rule or route is missing, so other traffic may not"
+    return next(_losses(result), "a rule or route is missing")
 
 
 def _describe_loss(probe: ProbeResult) -> str:
@@ -204,14 +202,18 @@ def _firewall_lines(result: Findings) -> Iterator[str]:
 
 
 def _loss_lines(result: Findings) -> Iterator[str]:
+    """Yield what the stage "rules" has found, unless that is the first line."""
+    problems = filter(None, (result.mismatch, *_losses(result)))
+    yield from (f"failed: {problem}" for problem in problems if problem != first_line(result))
+
+
+def _losses(result: Findings) -> Iterator[str]:
     is_pod = result.spec_origin in (SpecOrigin.MANIFEST, SpecOrigin.RECORD, SpecOrigin.RULES)
     remedy = "recreate the pod" if is_pod else "apply the spec again"
-    if result.mismatch and result.mismatch != first_line(result):
-        yield f"failed: {result.mismatch}"
     for kind, lost in (("the rule {}", result.rules_missing), ("`{}`", result.routes_missing)):
         if lost:
             others = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
-            yield f"failed: the kernel has lost {kind.format(lost[0])}{others}; {remedy}"
+            yield f"the kernel has lost {kind.format(lost[0])}{others}; {remedy}"
 
 
 def _row(probe: ProbeResult) -> tuple[str, ...]:
