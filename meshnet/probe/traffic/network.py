@@ -121,6 +121,7 @@ class ProbeTestbed:
         self.peer = peer if peer is not None else netns.create_anonymous()
         self.veths: list[VethPair] = []
         self._policy_rules: set[tuple[Family, int, int, int, bytes]] = set()
+        self._priorities: dict[Family, int] = {}
         self._senders: set[tuple[Family, tuple[int, int], int]] = set()  # each probe's source, and its destination
 
     @links.shared_handles()
@@ -242,9 +243,16 @@ class ProbeTestbed:
         port = self.reserve(probe.flow, ports)
         with self.pod.entered():
             for rule in set(self._required_rules(probe, port)) - self._policy_rules:
-                flow_routes.add_rule(*rule)
+                flow_routes.add_rule(*rule, self._priority(probe.flow.family))
                 self._policy_rules.add(rule)
         return port
+
+    def _priority(self, family: Family) -> int:
+        """In a pod, another program's early policy rule would take the probes away from the temporary interface."""
+        if family not in self._priorities:
+            is_pod = self.spec.intercepts_anything
+            self._priorities[family] = flow_routes.early_priority(family) if is_pod else flow_routes.PRIORITY
+        return self._priorities[family]
 
     def routes_stray(self, probe: Probe) -> bool:
         """Return whether a stray segment would take a probe's route. The route lookup of a raw socket has no ports."""

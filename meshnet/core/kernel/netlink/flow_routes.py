@@ -48,9 +48,18 @@ def _port_range(attribute_type: int, first: int, last: int) -> bytes:
     return attribute(attribute_type, struct.pack("=HH", first, last)) if last < 0xFFFF else b""
 
 
-def add_rule(family: Family, table: int, source: int, destination: int, selector: bytes) -> None:
+def early_priority(family: Family) -> int:
+    """Return a priority before other programs' rules, unless the spec's own rule must stay ahead of it."""
+    priorities = {rule.priority for rule in rtnetlink.read_routing(family).rules}
+    is_overtaken = any(0 < priority < PRIORITY for priority in priorities)
+    return 1 if is_overtaken and RULE_PRIORITY not in priorities else PRIORITY
+
+
+def add_rule(
+    family: Family, table: int, source: int, destination: int, selector: bytes, priority: int = PRIORITY
+) -> None:
     """Use ``table`` for packets between two addresses. An empty selector matches every protocol and port."""
-    _create(NEW_RULE, _encode_rule(family, table, source, destination, PRIORITY) + selector)
+    _create(NEW_RULE, _encode_rule(family, table, source, destination, priority) + selector)
 
 
 def first_rule(
