@@ -17,7 +17,7 @@ from meshnet.diagnosis.conversations.system import live_systems
 from meshnet.diagnosis.observe.active_rules import read_rule_dumps
 from meshnet.diagnosis.observe.host import read_network_config
 from meshnet.diagnosis.observe.namespace import MAX_ATTACHED, AttachedObservation, read_silent_neighbours
-from meshnet.diagnosis.observe.processes import read_programs
+from meshnet.diagnosis.observe.processes import read_pod_programs
 from meshnet.diagnosis.observe.recording.containers import all_namespaces
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot
@@ -73,7 +73,7 @@ def _read_if_wanted(
     own_links = _links_into(namespace, other)
     if not own_links or _has_other_data_path(other):
         return None
-    programs = replace(read_programs(other), connections=(), processes=())
+    programs = replace(read_pod_programs(other), connections=(), processes=())
     if any(gap.kind == "sockets" for gap in programs.unseen):
         return None
     dumps = read_rule_dumps(other)

@@ -23,6 +23,7 @@ from meshnet.diagnosis.envoy import EnvoyListener, parse_envoy_listeners
 from meshnet.diagnosis.observe.envoy_admin import ADMIN_PORTS, fetch_config_dump
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.host.user_files import File, read_text
+from meshnet.probe.pod_ids import current_ids, using_ids_of
 
 OWNER_SEARCH_SECONDS = 3.0
 MAX_SIMILAR_CONNECTIONS = 50
@@ -41,6 +42,19 @@ class Programs:
 
 
 Observed = TypeVar("Observed", Programs, Snapshot)
+
+
+def read_pod_programs(namespace: Namespace) -> Programs:
+    """Return the programs with the ids that the rules match. In a pod's own user namespace, those aren't the node's."""
+    programs = read_programs(namespace)
+    with using_ids_of(namespace):
+        ids = current_ids()
+    return replace(
+        programs,
+        sockets=tuple(map(ids.socket_in_pod, programs.sockets)),
+        connections=tuple(map(ids.socket_in_pod, programs.connections)),
+        processes=tuple(map(ids.process_in_pod, programs.processes)),
+    )
 
 
 def read_programs(namespace: Namespace) -> Programs:

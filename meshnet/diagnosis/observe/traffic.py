@@ -20,7 +20,7 @@ from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.sockets import Connection
 from meshnet.core.model.observed.traffic import LOOPED, Attempt
 from meshnet.diagnosis.observe.host import conntrack_usage
-from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
+from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_pod_programs
 from meshnet.diagnosis.snapshot import Unseen
 
 # The limits for each of two dumps: the entries with a reply, and those without.
@@ -42,7 +42,7 @@ def read_activity(
 ) -> Programs:
     """Return the programs and their traffic. With ``watch``, add what comes and goes during that many seconds."""
     earlier = _watch(namespace, watch, on_watching) if watch else Programs((), (), (), ())
-    programs = read_programs(namespace)
+    programs = read_pod_programs(namespace)
     unseen = (*programs.unseen, *earlier.unseen)
     attempts = list(earlier.traffic)
     is_complete = True
@@ -128,7 +128,7 @@ def _watch(namespace: Namespace, seconds: float, on_watching: Callable[[], None]
                 with debug.suppress(OSError, ToolError):  # the last reading reports it
                     connections |= {
                         (entry.transport, entry.address, entry.port, entry.peer_address, entry.peer_port): entry
-                        for entry in read_programs(namespace).connections
+                        for entry in read_pod_programs(namespace).connections
                     }
                     attempts |= {_identity(entry): entry for entry in read_handshakes(namespace) if entry.has_failed}
         traffic = (*attempts.values(), *(arrivals.unanswered() if arrivals else ()))

@@ -36,7 +36,7 @@ from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.doctor.record.exchanges import MAX_ATTEMPTS, MAX_ONWARD, Packets, is_request, with_wire_times
 from meshnet.diagnosis.doctor.record.onward import related_sightings
 from meshnet.diagnosis.observe.active_rules import read_active_rules
-from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
+from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_pod_programs
 from meshnet.diagnosis.observe.proxies.discover import read_header_ports, read_relay_ports
 from meshnet.diagnosis.observe.recording.attempt import attempt
 from meshnet.diagnosis.observe.recording.budget import Budget
@@ -105,7 +105,7 @@ class _Recorder:
             with debug.suppress(OSError, MeshnetError):
                 self._capture_in(container)
         with debug.suppress(OSError, MeshnetError):
-            programs = read_programs(namespace)
+            programs = read_pod_programs(namespace)
             self._earlier = {(connection.address, connection.port) for connection in _connecting(programs.connections)}
             self._first_listeners = programs.sockets
 
@@ -198,7 +198,7 @@ class _Recorder:
         for place, connections in self._connections.items():
             if len(connections) < MAX_CONNECTIONS:
                 with debug.suppress(OSError, MeshnetError):
-                    sample = read_programs(self.namespaces[place]).connections
+                    sample = read_pod_programs(self.namespaces[place]).connections
                     connections |= dict.fromkeys(sample)
                     self._waiting.update(() if place else _connecting(sample))
             with debug.suppress(OSError, MeshnetError), self.namespaces[place].entered():
@@ -227,7 +227,7 @@ class _Recorder:
             self._sample()
         sightings = without_hashes(self._related(self._rule_numbers(), milliseconds))
         used = sorted({0} | {sighting.place for sighting in sightings})
-        programs = {place: read_programs(self.namespaces[place]) for place in used}
+        programs = {place: read_pod_programs(self.namespaces[place]) for place in used}
         senders = {(sighting.transport, *sighting.sender) for sighting in sightings}
         logged = (reason for place in used for reason in read_reasons(self.namespaces[place], self._start))
         reasons = dict.fromkeys(
