@@ -162,6 +162,7 @@ MOVED_PACKAGES = {
 # (old package, today's package): modules. A renamed one is written as old=new.
 MODULES = {
     ("api", "checks"): "mark_conflicts notrack_conflicts other_rules tunnels warnings",
+    ("api.verify_stages", "judge"): "earlier_pods=written",
     ("api", "host"): "connections=connection_notices",
     ("cli", "cli.commands"): "cni compare completion confirm demo doctor envoy explain inject lab namespace=apply "
     "program=compile run sidecar status systemd trace unwrap verify watch",
@@ -177,6 +178,8 @@ MODULES = {
     ("diagnosis", "diagnosis.explain"): "explanation picture prediction relay=whole_connection scenario=scenario_file",
     ("diagnosis.checks", "diagnosis.doctor.checks"): "connections=conntrack_size lost_rules marks stale_cgroup "
     "two_backends unreachable_rule",
+    ("diagnosis.observe", "judge"): "lost_rules pod_state",
+    ("diagnosis.observe.agreement", "judge"): "changed_facts judge=answer packets pod_rules references",
     ("diagnosis.paths", "diagnosis.conversations"): "answers assumed=assumed_network captures=capture_rules "
     "evidence=symptoms proxy=proxy_model questions system",
     ("diagnosis.paths", "diagnosis.doctor.findings"): "backends=backend_ports causes caveats escapes omissions "
@@ -185,6 +188,7 @@ MODULES = {
     "remedies=choose",
     ("diagnosis.paths", "diagnosis.doctor.map"): "container_report=container_ports mapping=from_survey "
     "published=published_ports survey",
+    ("host", "judge"): "losses",
     ("host", "service"): "spec_set",
     ("host.supervisor", "host"): "stored_facts unwrap_containers",
     ("host.warnings", "checks"): "this_host=table",
@@ -205,6 +209,7 @@ MODULES = {
     ("lab", "lab.runs"): "balancer evidence hosts=host_roles predict record runner steps zookeeper",
     ("lab", "lab.testbed"): "application capture certificate client installed launch process resolver servers topology",
     ("model", "core.model.observed"): "containers host=network inbound_listener sockets symptom traffic",
+    ("observe", "judge"): "lost_rules",
     ("observe", "host"): "address_list facts files=user_files",
     ("probe", "diagnosis.observe"): "envoy_admin host",
     ("probe", "probe.cases"): "captures clash conditions flows layout samples subject",
@@ -273,6 +278,7 @@ MODULES = {
 # A package that is gone: the module that has the names which it offered itself, if any.
 PACKAGES = {
     "diagnosis.checks": "",
+    "diagnosis.observe.agreement": "",
     "diagnosis.paths": "",
     "keeper": "",
     "rules.pasted": "simulate.readers",

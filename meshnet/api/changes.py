@@ -215,6 +215,7 @@ def diff(
 
     The result is falsy if the namespace already matches the spec, and the other specs that are applied.
     A pod matches if it treats every packet as the spec says, even if ``apply`` would write its rules differently.
+    It doesn't if another program's rule changes what is intercepted. The result's ``mismatch`` then names that rule.
     Without ``spec``, it comes from the ``pod``'s manifest, the applied specs, the pod's record, or else its rules.
 
         for difference in meshnet.diff(spec, netns="pod"):
@@ -232,7 +233,7 @@ def diff(
         update = applied_specs.add_specs(session, spec)
         if refusal := _emptied_list(update, spec):
             session.warn(f"apply would refuse: {refusal.message}")
-        return describe_differences(update)
+        return describe_differences(update, known.origin)
 
 
 def remove(

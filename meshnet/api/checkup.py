@@ -29,6 +29,7 @@ from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.user_files import File
+from meshnet.judge.pod_state import with_judgement
 
 ATTEMPT_SECONDS = 10
 
@@ -101,7 +102,7 @@ def doctor(
             seconds = watch or ATTEMPT_SECONDS
             recording = record(namespace, symptom, seconds, makes_attempt=attempt, on_watching=on_watching)
         observation = observe_namespace(namespace, envoy_config, 0 if recording else watch or 0, on_watching)
-        observation = replace(observation, recording=recording)
+        observation = replace(with_judgement(observation, namespace), recording=recording)
         symptom = with_source_mac(symptom, namespace)
         _save(observation, save_path)  # first, so that a failure of the diagnosis can be reported with it
         snapshot = to_snapshot(observation) if recording else admission.assumed_in(to_snapshot(observation))

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from meshnet.api.differences import judge_and_report
 from meshnet.api.inputs import as_namespace_ref, with_container
-from meshnet.api.known_specs import recorded_spec, spec_of_rules, with_origin
 from meshnet.checks.status import StatusChecks
 from meshnet.core.compiler.summary import summarise
 from meshnet.core.kernel import debug
@@ -14,19 +12,20 @@ from meshnet.core.kernel.host_signs import may_be_host
 from meshnet.core.kernel.netns import NamespaceRef, open_namespace, require_capabilities
 from meshnet.core.model.errors import MeshnetError, UsageError
 from meshnet.core.model.host_spec import AnySpec
-from meshnet.core.model.spec import Spec
+from meshnet.core.model.plan import ChangeSet
+from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.model.text import printable
 from meshnet.core.reconciler.record import pod_spec
 from meshnet.core.reconciler.session import Session
-from meshnet.diagnosis.observe.agreement.judge import Answer, Judgement
 from meshnet.host.applied_specs import active
-from meshnet.host.change_results import Changes, describe_changes
-from meshnet.host.losses import find_losses, is_written_by_istio
+from meshnet.host.change_results import describe_changes
 from meshnet.host.status import read_status
 from meshnet.host.status_report import Status
 from meshnet.host.store import read_store
-from meshnet.host.store_format import Stored, StoredSpec
+from meshnet.host.store_format import StoredSpec
 from meshnet.host.user_files import File
+from meshnet.judge.answer import judge
+from meshnet.judge.specs import with_origin
 from meshnet.service.watch.emptied_lists import list_problems
 
 
@@ -40,10 +39,8 @@ def status(*, netns: File | None = None, pid: int | None = None, container: str 
     with Session(as_namespace_ref(netns, pid)) as session:
         checks = StatusChecks(session)
         result = read_status(session, list_problems, checks.host_problems)
-        if result.unstored:
-            result = _with_spec_of_pod(session, result)
-        elif result.differences and len(result.specs) == 1:
-            result = _with_stored_pod(session, result)
+        if result.unstored or _has_spec_of_pod(session, result):
+            result = _with_judgement(session, result)
         return checks.complete(result)
 
 
@@ -72,46 +69,38 @@ def _read_entries(ref: NamespaceRef) -> tuple[StoredSpec, ...]:
         return tuple(read_store(namespace).specs)
 
 
-def _with_stored_pod(session: Session, result: Status) -> Status:
-    """Take back the differences of a pod that follows its stored spec all the same."""
-    spec = pod_spec(active(session).specs)
-    if spec is None or session.installed_plan().backends != (session.backend,):
-        return result
-    if not judge_and_report(session, spec).follows:
-        return result
-    specs = tuple(dataclasses.replace(entry, in_sync=True) for entry in result.specs)
-    return dataclasses.replace(result, specs=specs, differences=())
+def _has_spec_of_pod(session: Session, result: Status) -> bool:
+    is_single = [spec.kind for spec in result.specs] == ["Interception"]
+    return is_single and not result.unknown and pod_spec(active(session).specs) is not None
 
 
-def _with_spec_of_pod(session: Session, result: Status) -> Status:
-    """Judge a pod without a stored spec by its record, or else by the spec that its rules add up to."""
-    assert result.unstored is not None
+def _with_judgement(session: Session, result: Status) -> Status:
+    """Let the judgement decide whether a pod is in sync."""
     try:
-        recorded = recorded_spec(session)
-        spec = recorded or spec_of_rules(session)
-        if spec is None:
-            return result
-        judgement = judge_and_report(session, spec)
-        changes = describe_changes(session, session.changes(spec))
-        is_drifted = _is_drifted(session, spec, judgement, changes)
-    except MeshnetError as error:
+        judgement = judge(session)
+    except MeshnetError as error:  # its rules show no spec
         debug.log_discarded(error)
-        return result
-    summary = summarise(spec, session.facts_of(spec), may_be_host=may_be_host(session.namespace))
-    if judgement.error and not is_drifted:
+        return _with_warnings(session, result)
+    result = _with_warnings(session, result, judgement.changed_facts)
+    in_sync = None if judgement.error else judgement.follows
+    specs = tuple(dataclasses.replace(entry, in_sync=in_sync) for entry in result.specs)
+    result = dataclasses.replace(result, specs=specs, differences=())
+    if judgement.error:
         return dataclasses.replace(result, unknown=judgement.reason)
-    unstored = dataclasses.replace(
-        result.unstored, summary=summary, is_complete=not is_drifted, has_record=recorded is not None
-    )
-    warnings = (*result.warnings, *changes.warnings, *(changes.notices if recorded else ()))
-    differences = changes.differences if is_drifted else ()
-    return dataclasses.replace(result, unstored=unstored, differences=differences, warnings=warnings)
+    if result.unstored:
+        spec = judgement.spec
+        summary = summarise(spec, session.facts_of(spec), may_be_host=may_be_host(session.namespace))
+        has_record = judgement.origin is SpecOrigin.RECORD
+        unstored = dataclasses.replace(result.unstored, summary=summary, is_complete=in_sync, has_record=has_record)
+        result = dataclasses.replace(result, unstored=unstored)
+    if judgement.follows:
+        return result
+    # What apply would change says nothing about another program's rule.
+    lines = () if judgement.culprit else judgement.differences
+    differences = describe_changes(session, ChangeSet(differences=lines)).differences
+    return dataclasses.replace(result, differences=differences, mismatch="" if judgement.losses else judgement.reason)
 
 
-def _is_drifted(session: Session, spec: Spec, judgement: Judgement, changes: Changes) -> bool:
-    if session.recorded is not None:
-        return judgement.answer is Answer.DIFFERS
-    # A spec that was recovered from Istio's own rules only approximates them.
-    if not changes.differences or is_written_by_istio(session.installed_plan()):
-        return False
-    return judgement.answer is Answer.DIFFERS or bool(find_losses(session, (spec,), Stored()))
+def _with_warnings(session: Session, result: Status, notes: tuple[str, ...] = ()) -> Status:
+    warnings = (notice.text for notice in session.notices if notice.is_warning)
+    return dataclasses.replace(result, warnings=tuple(dict.fromkeys((*result.warnings, *warnings, *notes))))

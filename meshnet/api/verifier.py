@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 
 from meshnet.api.verify_stages.conclusions import add_advice, overrule_deductions
 from meshnet.api.verify_stages.coverage import SIMULATED_LEGS as SIMULATED_LEGS
-from meshnet.api.verify_stages.earlier_pods import as_its_writer_read_it
 from meshnet.api.verify_stages.probes import send_probes
 from meshnet.api.verify_stages.rules import NO_CLASH_RULES as NO_CLASH_RULES
 from meshnet.api.verify_stages.rules import NO_SEAL as NO_SEAL
@@ -22,6 +21,7 @@ from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.reconciler.session import Session
 from meshnet.host.probe_counts import record_probes
+from meshnet.judge.specs import as_its_writer_read_it
 from meshnet.probe.connect.endpoints import ApplicationPort, Destination
 from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import Verification, merge

@@ -70,8 +70,9 @@ class Changes:
     ``connections_left`` counts the open connections that don't follow the specs, because they are older. It is None if
     they were not counted. ``connections_reset`` counts those that ``reset_connections`` has ended.
 
-    For a pod, ``diff`` sets ``follows`` if it can tell whether every packet is treated as the spec says. The object is
-    then falsy in spite of any differences. ``mismatch`` says why the pod doesn't follow, or why that is unknown.
+    For a pod, ``diff`` sets ``follows`` if it can tell whether every packet is treated as the spec says. That then
+    decides whether the object is falsy, with or without differences. ``mismatch`` says why the pod doesn't follow, or
+    why that is unknown. If the pod ``has_losses``, it names the first lost rule or route among the differences.
     """
 
     namespace: str
@@ -89,6 +90,7 @@ class Changes:
     is_usual_backend: bool = True
     follows: bool | None = None
     mismatch: str = ""
+    has_losses: bool = False
 
     def __iter__(self) -> Iterator[Difference]:
         return iter(self.differences)
@@ -97,7 +99,9 @@ class Changes:
         return len(self.differences)
 
     def __bool__(self) -> bool:
-        return bool(self.steps) and not self.follows
+        if self.follows is None:
+            return bool(self.steps or self.mismatch)
+        return not self.follows
 
     def __str__(self) -> str:
         return "\n".join(map(str, self.differences))

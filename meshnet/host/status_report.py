@@ -132,6 +132,7 @@ class Status:
     ``health`` has an entry for each of meshnet's own proxies, and ``counts`` for each that relays a spec's rules.
     ``lost_events`` is the number of events that the running commands could not record, if that is known.
     ``unmet`` is what is not in force and belongs to no stored spec, such as a skipped file or a sysctl.
+    ``mismatch`` describes a packet that a pod treats unlike its spec, and names another program's rule if that does it.
     """
 
     namespace: str
@@ -146,11 +147,12 @@ class Status:
     counts: tuple[ProxyCounts, ...] = ()
     lost_events: int | None = None
     unmet: tuple[Unmet, ...] = ()
+    mismatch: str = ""
 
     @property
     def ok(self) -> bool:
         """Whether the rules are known to match the stored specs."""
-        return not self.differences and not self.unknown
+        return not (self.differences or self.mismatch or self.unknown)
 
     @property
     def has_faults(self) -> bool:
@@ -163,7 +165,7 @@ class Status:
         )
 
     def _is_healthy(self) -> bool | None:
-        if self.differences or self.has_faults:
+        if self.differences or self.mismatch or self.has_faults:
             return False
         is_unknown = self.unknown or any(proxy.state == "unknown" for proxy in self.health)
         return None if is_unknown else True
@@ -183,6 +185,8 @@ class Status:
             parts.append(f"lost events: {self.lost_events:,}, because the log was full or refusals came too fast")
         if self.seal:
             parts.append("\n".join(_seal_lines(self.seal)))
+        if self.mismatch:
+            parts.append(paragraph(self.mismatch, "problem: "))
         if self.differences:
             parts.append("\n".join(self._difference_lines()))
         if self.unknown:

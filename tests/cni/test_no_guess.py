@@ -118,9 +118,9 @@ CHANGES = {
     "mark-not-restored": ("deleted", TPROXY, "iptables-nft -t mangle -D OUTPUT 4"),
     "opaque": ("unknown", {}, f"{NAT} -I OUTPUT -m length --length 1 -j ACCEPT"),
     "hidden": ("unknown", {}, "nft add rule ip nat OUTPUT ct expiration 5 counter"),
-    "two-variants": ("unknown", {}, "iptables-legacy -w -t nat -A OUTPUT -j ACCEPT"),
-    "other-table": (
-        "unknown",
+    "two-variants": ("captured", {}, "iptables-legacy -w -t nat -A OUTPUT -j ACCEPT"),
+    "unattached-chain": (
+        "deleted",
         {},
         f"{NAT} -F; nft 'add table ip x; add chain ip x y; add rule ip x y ip protocol tcp redirect to 15001'",
     ),

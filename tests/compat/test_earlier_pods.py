@@ -6,13 +6,13 @@ import meshnet
 from meshnet.cni.plugin.traffic import treats_traffic_differently
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.reconciler.session import Session
-from meshnet.host.losses import find_losses
 from meshnet.host.store_format import Stored
+from meshnet.judge.losses import find_losses
 from tests.compat.recordings import STORED
 from tests.compat.stored import SPECS, restore
 from tests.running import run_command
 
-COMPARISON = "meshnet.diagnosis.observe.agreement.packets.compare_interception"
+COMPARISON = "meshnet.judge.packets.compare_interception"
 RULES = STORED["0.2.0"]["rules"]
 
 

@@ -24,10 +24,10 @@ from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.diagnosis.conversations.capture_rules import proxy_target, target_ports
 from meshnet.diagnosis.observe.active_rules import ActiveRules
-from meshnet.diagnosis.observe.agreement.changed_facts import report_changed_facts
 from meshnet.diagnosis.observe.loaded_rules import read_namespace
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host import applied_specs
+from meshnet.judge.answer import Judgement, judge
 from meshnet.probe.cases.backends import locate
 from meshnet.probe.cases.subject import Subject, without_cgroups
 from meshnet.probe.checks.own_proxy import groups_with_rules
@@ -79,7 +79,7 @@ class Target:
 
         self.specs = self._active_specs()
         self.pod_spec = pod_spec(self.specs)
-        self._use_record()
+        self.judgement = self._judge_pod()
         self.facts = session.facts_of(self.specs)
         self.policy = compile_policy(self.specs, self.facts)
         self.own_intent = translate((spec,), self.facts)
@@ -145,15 +145,15 @@ class Target:
             self.notices.append(f"assuming that no other spec is applied: {error.message}")
             return (self.spec,)
 
-    def _use_record(self) -> None:
-        """Probe a pod under the facts that its rules were written for, and note those that have changed."""
+    def _judge_pod(self) -> Judgement | None:
+        """Judge a pod, and from now on use the facts that it has recorded."""
         if self.pod_spec is None:
-            return
-        earlier_notices = list(self.session.notices)
-        with suppress(MeshnetError):  # the stage "rules" reports what can't be read
-            self.session.use_record()
-        report_changed_facts(self.session, self.pod_spec)
-        self.notices += [notice.text for notice in self.session.notices if notice not in earlier_notices]
+            return None
+        judgement = judge(self.session, self.pod_spec, self.origin)
+        self.session.recorded = judgement.recorded
+        self.notices += [notice.text for notice in self.session.notices if notice.is_warning]
+        self.notices += judgement.changed_facts
+        return judgement
 
     def _find_drift(self) -> tuple[str, ...] | None:
         """Return how the namespace differs from the specs, or None if that is unknown."""

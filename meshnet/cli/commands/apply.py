@@ -26,7 +26,7 @@ from meshnet.cli.options import (
     with_options,
 )
 from meshnet.core.kernel.netns import ContainerPid
-from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
+from meshnet.core.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.layout import paragraph
 from meshnet.core.model.plan import BackendOption
@@ -147,7 +147,7 @@ def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) ->
 
     Lines that start with + are missing from the namespace, and lines that start with - should not be there. The other
     applied specs stay, as with `apply`. The exit code is 1 if there are differences, and 3 if the rules can't be read.
-    It is 0 for a pod that treats every packet as the spec says, even if some lines differ.
+    For a pod, it is 0 if every packet is treated as the spec says, and 1 if not, whichever lines differ.
 
     \b
     Examples:
@@ -156,15 +156,17 @@ def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) ->
     """
     changes = meshnet.diff(spec, **options)
     _print_notices(changes, verbose=verbose)
-    if changes.mismatch:
+    if changes.mismatch and changes.differences and not changes.has_losses:
         output.print_notes([changes.mismatch])
     output.print_result(changes, output_format, _diff_text(changes), in_sync=not changes)
+    if changes.mismatch and changes.follows is None:
+        return EXIT_FAILED
     return EXIT_NEGATIVE if changes else EXIT_OK
 
 
 def _diff_text(changes: Changes) -> str:
     if changes:
-        return output.colour_diff(changes)
+        return output.colour_diff(changes) if changes.differences else changes.mismatch
     if not changes.differences:
         return output.colour_success("in sync")
     answer = output.colour_success("in sync: the pod follows the spec, although apply would change these lines")

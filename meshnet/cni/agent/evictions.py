@@ -30,6 +30,8 @@ class Evictor:
         self._current_pods: frozenset[str] = frozenset()
         self._cooldowns: dict[str, tuple[float, frozenset[str]]] = {}
         """Maps a controller's uid to (time of its first eviction, uids of the pods on the node at that time)."""
+        self._single_tries: dict[str, frozenset[str]] = {}
+        """Maps a controller's uid to the uids of the pods on the node at its first eviction with ``only_once``."""
 
     def start_round(self, uids: Iterable[str]) -> None:
         """Reset the eviction count and drop expired cooldowns. ``uids`` identifies the node's current pods."""
@@ -42,9 +44,10 @@ class Evictor:
             if now < evicted_at + COOLDOWN_SECONDS
         }
 
-    def evict(self, api: Api, pod: dict[str, Any]) -> str:
+    def evict(self, api: Api, pod: dict[str, Any], *, only_once: bool = False) -> str:
         """Try to evict a pod. Return "" on success, otherwise the reason why it was not evicted.
 
+        ``only_once`` is for a fault that a pod may cause itself. Its replacements are then never evicted for that.
         Raises CniError if the API request fails.
         """
         metadata = pod["metadata"]
@@ -59,6 +62,8 @@ class Evictor:
             _, pods_at_eviction = self._cooldowns[controller_uid]
             if uid not in pods_at_eviction:
                 return "it replaces a recently evicted pod that had the same problem"
+        if only_once and uid not in self._single_tries.get(controller_uid, (uid,)):
+            return "it replaces an evicted pod that had the same problem"
         if not self._remaining:
             return "--delete-limit was reached"
         with Deadline("deleting the pod", API_TIMEOUT_SECONDS):
@@ -66,6 +71,8 @@ class Evictor:
         if not denial_reason:
             self._remaining -= 1
             self._cooldowns.setdefault(controller_uid, (self._clock(), self._current_pods))
+            if only_once:
+                self._single_tries.setdefault(controller_uid, self._current_pods)
         return denial_reason
 
 

@@ -6,6 +6,7 @@ Pending. Without one, it runs normally, but its traffic silently bypasses the pr
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -23,11 +24,13 @@ from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.pod_netns import run_in_netns
 from meshnet.cni.plugin.selection import Decision, decide_for_running_pod
+from meshnet.cni.plugin.traffic import Drift
 from meshnet.cni.protocol import BAD_NAMESPACE
 from meshnet.cni.sandboxes import Sandbox, SandboxIndex
 from meshnet.core.model.errors import CniError, MeshnetError
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import BackendOption, Session
+from meshnet.judge import untouched
 
 Policy = Literal["waiting", "report", "apply", "label", "delete"]
 State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
@@ -57,13 +60,14 @@ class PodReport:
     """The result of checking one pod that should be intercepted.
 
     ``state`` is "captured" if the pod's rules treat traffic as its spec says, and "drifted" if they do not. ``details``
-    summarises the differences, or explains why the state is "unknown".
+    summarises the differences, or explains why the state is "unknown". ``drift`` is what the judge has found.
     """
 
     namespace: str
     name: str
     state: State
     details: str = ""
+    drift: Drift = dataclasses.field(default_factory=Drift, compare=False)
 
     @property
     def has_correct_rules(self) -> bool:
@@ -128,33 +132,40 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
         decision = decide_for_running_pod(config, pod, f"{namespace}/{name}", recorded_spec)
         if decision.spec is None:
             return None
-        compare = partial(_differences, decision, _is_validating(pod))
         pod_sandboxes = sandbox_index.find(f"{namespace}/{name}", uid)
         if not pod_sandboxes:
             return replace(report, state="unknown", details="network namespace not found in the runtime's records")
-        drift: list[str] = []
-        drifted_sandboxes = []
-        for sandbox in pod_sandboxes:
-            if lines := _run_in_sandboxes(sandbox_index, [sandbox], compare):
-                drift += lines
-                drifted_sandboxes.append(sandbox)
-        if not drift:
-            return report
-        state: State = "drifted"
-        if apply:
-            remaining_drift = _run_in_sandboxes(
-                sandbox_index, drifted_sandboxes, partial(_apply_and_diff, decision), config.backend
-            )
-            if remaining_drift:
-                drift = remaining_drift
-            else:
-                state = "repaired"
-        summary = drift[0] if len(drift) == 1 else f'{len(drift)} differences, such as "{drift[0]}"'
-        if _is_validating(pod):
-            summary = f"stuck in {VALIDATION_CONTAINER}: {summary}"
-        return replace(report, state=state, details=summary)
+        backend = config.backend if apply else None
+        is_starting = _is_validating(pod)
+        results = [_check_sandbox(sandbox_index, sandbox, decision, is_starting, backend) for sandbox in pod_sandboxes]
+        state, drift = max(results, key=lambda result: ("captured", "repaired", "drifted").index(result[0]))
+        details = _summarise(drift)
+        if drift and is_starting:
+            details = f"stuck in {VALIDATION_CONTAINER}: {details}"
+        return replace(report, state=state, details=details, drift=drift)
     except MeshnetError as error:
         return replace(report, state="unknown", details=error.message)
+
+
+def _check_sandbox(
+    sandbox_index: SandboxIndex, sandbox: Sandbox, decision: Decision, is_starting: bool, backend: BackendOption | None
+) -> tuple[State, Drift]:
+    """Return the state of one of a pod's network namespaces, and its drift. With a ``backend``, repair it."""
+    drift = _run_in_sandbox(sandbox_index, sandbox, partial(_find_drift, decision, is_starting))
+    if not drift:
+        return "captured", drift
+    if backend is None or not drift.differences:  # the same rules again would change nothing
+        return "drifted", drift
+    remaining = _run_in_sandbox(sandbox_index, sandbox, partial(_apply_and_find_drift, decision), backend)
+    return ("drifted", remaining) if remaining else ("repaired", drift)
+
+
+def _summarise(drift: Drift) -> str:
+    differences = drift.differences
+    summary = "".join(differences[:1])
+    if len(differences) > 1:
+        summary = f'{len(differences)} differences, such as "{summary}"'
+    return "; ".join(filter(None, (drift.diversion or summary, drift.warning)))
 
 
 def _enforce_policy(
@@ -170,7 +181,10 @@ def _enforce_policy(
             return _update_label(api, pod, report)
         if policy != "delete" or report is None or report.state != "drifted":
             return report
-        refusal_reason = evictor.evict(api, pod)  # empty if the pod was evicted
+        if report.drift.differences:
+            refusal_reason = evictor.evict(api, pod, only_once=bool(report.drift.diversion))  # empty if it was evicted
+        else:
+            refusal_reason = "a new pod would get the same rules from meshnet"
         if refusal_reason:
             return replace(report, details=f"{report.details}; not deleted because {refusal_reason}")
         return replace(report, state="deleted", details=f"rules had drifted ({report.details})")
@@ -196,38 +210,32 @@ def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> Po
     return replace(report, state="labelled") if report is not None and drifted else report
 
 
-def _run_in_sandboxes(
+def _run_in_sandbox(
     sandbox_index: SandboxIndex,
-    pod_sandboxes: list[Sandbox],
+    sandbox: Sandbox,
     action: Callable[[Session], list[str]],
     backend: BackendOption = "auto",
-) -> list[str]:
-    """Run ``action`` in each of a pod's sandboxes (network namespaces) and concatenate the results.
-
-    Each run uses a child process, so that a pod with a huge rule set cannot exhaust the agent's memory or time.
-    """
-    lines = []
-    for sandbox in pod_sandboxes:
-        with sandbox_index.open(sandbox) as namespace:
-            if namespace.is_current or namespace.is_initial:
-                raise CniError(BAD_NAMESPACE, "skipped: the pod does not have its own network namespace")
-            lines += run_in_child(
-                "checking the pod's rules", partial(run_in_netns, namespace, action, backend), CHILD_MEMORY_BYTES
-            )
-    return lines
+) -> Drift:
+    """Run ``action`` in a child process, so that a huge rule set cannot exhaust the agent's memory or time."""
+    with sandbox_index.open(sandbox) as namespace:
+        if namespace.is_current or namespace.is_initial:
+            raise CniError(BAD_NAMESPACE, "skipped: the pod does not have its own network namespace")
+        job = partial(run_in_netns, namespace, action, backend)
+        return Drift.from_lines(run_in_child("checking the pod's rules", job, CHILD_MEMORY_BYTES))
 
 
-def _differences(decision: Decision, is_starting: bool, session: Session) -> list[str]:
-    """Return one line for each difference from the spec, or [] if the differences don't affect traffic."""
+def _find_drift(decision: Decision, is_starting: bool, session: Session) -> list[str]:
+    """Return the lines of a ``Drift``."""
     spec = decision.spec_for(session.facts)
-    lines = list(session.changes(spec).differences[:MAX_DIFFERENCES])
-    return lines if lines and traffic.treats_traffic_differently(session, spec, is_starting) else []
+    if untouched.is_untouched(session, spec):
+        return []
+    drift = traffic.find_drift(session, spec, is_starting)
+    return dataclasses.replace(drift, differences=drift.differences[:MAX_DIFFERENCES]).to_lines()
 
 
-def _apply_and_diff(decision: Decision, session: Session) -> list[str]:
-    """Apply the spec and return any differences that remain afterwards."""
+def _apply_and_find_drift(decision: Decision, session: Session) -> list[str]:
     session.apply(decision.spec_for(session.facts))
-    return _differences(decision, True, session)
+    return _find_drift(decision, True, session)
 
 
 def _pod_identity(pod: dict[str, Any]) -> tuple[str, str, str]:

@@ -22,6 +22,7 @@ from meshnet.core.reconciler.session import Session
 from meshnet.core.spec.jsontext import decode, encode
 
 if TYPE_CHECKING:
+    from meshnet.cni.plugin.traffic import Drift
     from meshnet.core.model.spec import Spec
 
 
@@ -86,8 +87,10 @@ def repeat_earlier_setup(request: Request, config: Config, logger: Logger, candi
     return True
 
 
-def find_drift(request: Request, config: Config, decision: Decision, record: Attachment | None) -> list[str]:
-    """Return a line for each difference from the decision's spec, or [] if the differences don't affect traffic."""
+def find_drift(request: Request, config: Config, decision: Decision, record: Attachment | None) -> Drift | None:
+    """Return how the pod differs from the decision's spec, or None if nothing has touched its rules."""
+    from meshnet.judge.untouched import is_untouched
+
     with open_pod_netns(request.netns) as namespace:
         if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             raise CniError(
@@ -96,16 +99,13 @@ def find_drift(request: Request, config: Config, decision: Decision, record: Att
             )
         _reject_namespace_of_other_container(request, config, AttachmentStore(config.state_dir), namespace)
         spec = _spec_for_namespace(decision, namespace)
-        differences = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
-        if not differences:
-            return []
+        if run_in_netns(namespace, lambda session: ["untouched"] if is_untouched(session, spec) else []):
+            return None
         # This loads the simulator. It can't be loaded in a session, which may be in the pod's user namespace.
         from meshnet.cni.plugin import traffic
 
-        def confirm(session: Session) -> list[str]:
-            return differences if traffic.treats_traffic_differently(session, spec) else []
-
-        return run_in_netns(namespace, confirm)
+        lines = run_in_netns(namespace, lambda session: traffic.find_drift(session, spec).to_lines())
+        return traffic.Drift.from_lines(lines)
 
 
 def _settings(config: Config, candidate: Candidate) -> object:

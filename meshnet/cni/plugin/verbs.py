@@ -60,8 +60,11 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         return ""
     from meshnet.cni.plugin import pod_setup
 
-    if differences := pod_setup.find_drift(request, config, decision, record):
-        raise _drift_error(differences)
+    drift = pod_setup.find_drift(request, config, decision, record)
+    if drift is not None and drift.warning:
+        logger.warn(f"{request.container}: {drift.warning}")
+    if drift:
+        raise _drift_error(drift.differences, drift.diversion)
     return ""
 
 
@@ -89,11 +92,13 @@ def status(request: Request, config: Config, logger: Logger) -> str:
 HANDLERS: dict[str, Handler] = {"ADD": add, "CHECK": check, "GC": gc, "STATUS": status}
 
 
-def _drift_error(differences: list[str]) -> CniError:
+def _drift_error(differences: list[str], diversion: str) -> CniError:
     count = "1 difference" if len(differences) == 1 else f"{len(differences)} differences"
     lines = [printable(line, MAX_DISPLAY_LENGTH) for line in differences[:MAX_DIFFERENCES]]
     if len(differences) > MAX_DIFFERENCES:
         lines.append(f"and {len(differences) - MAX_DIFFERENCES} more")
+    if diversion:
+        return CniError(DRIFTED, diversion, "\n".join(lines))
     legend = "+ means missing, - means unexpected"
     message = f"the pod's rules have changed ({count}; {legend}). First difference: {lines[0]}"
     return CniError(DRIFTED, message, "\n".join(lines))

@@ -44,6 +44,7 @@ class KernelAccess:
     ``adopting``: treat rules left by istio-iptables as meshnet's own.
     ``notices``: messages about anything that could not be deleted.
     ``unlisted_tables``: messages about the nftables tables that the latest read could not list.
+    ``last_installed``: meshnet's rules and routes at the latest ``observe``.
     """
 
     def __init__(self, adapters: Mapping[Key, Xtables], dumps: Mapping[Key, str] | None = None) -> None:
@@ -51,6 +52,7 @@ class KernelAccess:
         self.adopting = False
         self.notices: list[Notice] = []
         self.unlisted_tables: list[str] = []
+        self.last_installed = EMPTY_PLAN
         self._cached_dumps = dict(dumps or {})
         self.last_observed: tuple[dict[Key, str], tuple[ObservedTable, ...]] | None = None
 
@@ -77,6 +79,7 @@ class KernelAccess:
             from meshnet.core.kernel import early_demux
 
             observed = replace(observed, early_demux=early_demux.is_enabled())
+        self.last_installed = installed
         return replace(observed, managed=installed, foreign_nft_tables=foreign_tables)
 
     def dump_iptables(self) -> dict[Key, str]:

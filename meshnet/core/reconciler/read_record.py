@@ -53,22 +53,19 @@ class Record:
 
     def matches(self, installed: Plan) -> bool:
         """Return whether the installed rules and routes are as they were written."""
-        from meshnet.core.reconciler.restorable import restorable_iptables
+        return has_digest(without_record(installed), self.rules_digest)
 
-        rules = without_record(installed)
-        if rules_digest(rules) == self.rules_digest:
-            return True
-        # Some versions of iptables print a rule differently. Only a rule that meshnet can write may be reworded.
-        reworded = replace(rules, tables=tuple(map(restorable_iptables, rules.tables)))
-        has_all_rules = len(list(reworded.rules())) == len(list(rules.rules()))
-        return has_all_rules and rules_digest(reworded) == self.rules_digest
+    @property
+    def has_spec(self) -> bool:
+        """Whether the record has the spec itself, and not only the digest of a long one."""
+        return digest(" ".join(self.spec_words)) == self.spec_digest
 
     def load_spec(self) -> Spec:
         """Return the recorded spec. Raises RecordError if there is only its digest, or if it is invalid."""
         from meshnet.core.spec.document import to_document
         from meshnet.core.spec.load import load_data
 
-        if digest(" ".join(self.spec_words)) != self.spec_digest:
+        if not self.has_spec:
             raise RecordError("it has only the digest of a long spec")
         try:
             document = to_document(Spec(), complete=True)
@@ -80,6 +77,18 @@ class Record:
         if pod_spec((spec,)) is None or spec.profile == "istio":
             raise RecordError("its spec is not of a kind that gets a record")
         return spec
+
+
+def has_digest(rules: Plan, expected: str) -> bool:
+    """Return whether rules that were read from the kernel, without their record, have this digest."""
+    if rules_digest(rules) == expected:
+        return True
+    from meshnet.core.reconciler.restorable import restorable_iptables
+
+    # Some versions of iptables print a rule differently. Only a rule that meshnet can write may be reworded.
+    reworded = replace(rules, tables=tuple(map(restorable_iptables, rules.tables)))
+    has_all_rules = len(list(reworded.rules())) == len(list(rules.rules()))
+    return has_all_rules and rules_digest(reworded) == expected
 
 
 def read_record(installed: Plan) -> Record | None:

@@ -10,6 +10,7 @@ from meshnet.core.kernel import debug, netns
 from meshnet.core.kernel.facts import gather_facts, needs_next_hops, read_mark_sysctls, runs_systemd
 from meshnet.core.kernel.netfilter import detect, ipsets
 from meshnet.core.kernel.netfilter.detect import Backend
+from meshnet.core.kernel.netfilter.xtables import has_hidden_table
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
 from meshnet.core.kernel.process.locks import NamespaceLock
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from meshnet.core.model.host_spec import AnySpec
     from meshnet.core.model.spec import Spec
     from meshnet.core.reconciler.counters import Counters
-    from meshnet.core.reconciler.read_record import Record
 
     Specs = AnySpec | Sequence[AnySpec]
 
@@ -67,7 +67,7 @@ class Session:
     ``facts`` holds the properties of the namespace that affect the rules, such as its IP families and DNS resolvers.
     ``notices`` collects the notes and warnings about everything that is done in the session.
     ``remembered`` holds what names stood for when other specs were applied, and overrules new lookups.
-    ``recorded`` holds the facts in a pod's record, once a reader has called ``use_record``. They overrule ``facts``.
+    ``recorded`` holds the facts that a pod's rules were written for, if a reader sets them. They overrule ``facts``.
     ``on_reusable_plan``, if set, learns of each ``apply`` that another pod with the same spec can ``repeat``.
     ``pending_sysctls`` are mark sysctls that count as enabled, because the runtime is about to enable them.
 
@@ -173,18 +173,6 @@ class Session:
         problems = iptables_problems(self._family_states, plan, any_backend=any_backend, only_own=True)
         require_readable([*self.kernel.unlisted_tables, *problems])
         return self._collect_notices(changes)
-
-    def use_record(self, installed: Plan | None = None) -> Record | None:
-        """Return the pod's record, and compile with its facts from now on. One that can't be used gets a warning."""
-        from meshnet.core.reconciler.read_record import RecordError, read_record
-
-        try:
-            record = read_record(self.installed_plan() if installed is None else installed)
-        except RecordError as error:
-            self.warn(f"ignoring the pod's record, because {error}")
-            record = None
-        self.recorded = record.facts if record else None
-        return record
 
     def preview(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""
@@ -369,6 +357,12 @@ class Session:
     def has_iptables_rules(self) -> bool:
         """Whether meshnet had rules in an iptables backend when the session began."""
         return any(dump.managed_rules for state in self._family_states for dump in state.variants)
+
+    @property
+    def may_have_other_iptables_rules(self) -> bool:
+        """Whether iptables had another program's rules when the session began, or tables that it couldn't list."""
+        dumps = (dump for state in self._family_states for dump in state.variants)
+        return any(dump.foreign_rules or dump.has_unreadable_tables or has_hidden_table(dump.text) for dump in dumps)
 
     @property
     def namespace(self) -> Namespace:

@@ -39,6 +39,7 @@ OBSERVED_KINDS = {
     "unwrap-stopped",
     "missing-container",
     "lost-rules",
+    "damaged-record",
     "unreadable-rules",
     "two-backends",
     "leftover-rule",

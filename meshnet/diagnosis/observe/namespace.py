@@ -36,9 +36,7 @@ from meshnet.diagnosis.observe.container_host import TUNNEL_KINDS, read_containe
 from meshnet.diagnosis.observe.host import conntrack_usage, read_network_config
 from meshnet.diagnosis.observe.loaded_rules import read_namespace as read_namespace
 from meshnet.diagnosis.observe.loaded_rules import to_loaded_rules
-from meshnet.diagnosis.observe.lost_rules import read_lost_rules
 from meshnet.diagnosis.observe.missing_interfaces import missing_interfaces
-from meshnet.diagnosis.observe.pod_state import read_pod_state
 from meshnet.diagnosis.observe.processes import Programs, add_envoy, add_envoy_file
 from meshnet.diagnosis.observe.proxies import unwrap
 from meshnet.diagnosis.observe.proxies.discover import add_proxy_configurations
@@ -107,6 +105,7 @@ def observe_namespace(
     watch: float = 0,
     on_watching: Callable[[], None] = lambda: None,
 ) -> Observation:
+    """Read a namespace. ``judge/pod_state.py`` adds ``pod_state`` and ``lost_rules``."""
     network = read_network_config(namespace)
     programs = read_activity(namespace, network, watch, on_watching)
     dumps = read_rule_dumps(namespace)
@@ -117,11 +116,10 @@ def observe_namespace(
     processes = programs.processes
     programs = add_proxy_configurations(programs)
     cgroups = read_cgroups(dumps, processes)
-    stored = _read_store(namespace)
+    stored = read_readable_store(namespace)
     listeners = dict.fromkeys((*programs.envoy_listeners, *unwrap.stored_listeners(stored, programs.sockets)))
     programs = replace(programs, envoy_listeners=tuple(listeners))
     usage = conntrack_usage(namespace)
-    lost_rules = read_lost_rules(namespace, stored, dumps)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
     wireguard = read_wireguard(namespace)
@@ -136,7 +134,7 @@ def observe_namespace(
         usage,
         inherits_mark,
         cgroups,
-        lost_rules,
+        (),
         container_host,
         wireguard,
         stored_listeners,
@@ -146,7 +144,6 @@ def observe_namespace(
         first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
         tun_devices=_tun_devices(dumps, programs),
-        pod_state=read_pod_state(namespace, stored, dumps),
         silent_neighbours=read_silent_neighbours(
             namespace, {attempt.family for attempt in programs.traffic if attempt.has_failed}
         ),
@@ -190,7 +187,7 @@ def _lookup_bypasses(namespace: Namespace, stored: Stored) -> tuple[LookupBypass
     return read_bypasses(namespace, stored)[:MAX_BYPASSES]
 
 
-def _read_store(namespace: Namespace) -> Stored:
+def read_readable_store(namespace: Namespace) -> Stored:
     """A store that can't be read says nothing about the rules or the proxy."""
     try:
         return read_store(namespace)

@@ -15,6 +15,7 @@ from meshnet.diagnosis.doctor.examine import diagnose_snapshot
 from meshnet.diagnosis.observe.namespace import observe_namespace, to_snapshot
 from meshnet.diagnosis.observe.saved.file import format_snapshot
 from meshnet.diagnosis.pod import PodSettings
+from meshnet.judge.pod_state import with_judgement
 from meshnet.kube import wire
 from meshnet.kube.checkup import Checkup, proxy_sockets, summarise, with_stalls
 from meshnet.kube.report import Report
@@ -126,7 +127,7 @@ def _examine_in_worker(target: Target, *, thorough: bool, snapshots: bool) -> st
         with open_namespace(target.ref) as namespace:
             if namespace.inode != target.inode:
                 raise NamespaceError("the namespace is gone")
-            observation = observe_namespace(namespace)
+            observation = with_judgement(observe_namespace(namespace), namespace)
             sockets = list(observation.programs.sockets)
             if snapshots:
                 packed = wire.compress(format_snapshot(observation))

@@ -352,6 +352,10 @@ def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
 def test_one_family_is_redirected(sidecar: Sidecar) -> None:
     sidecar.set_up(ISTIO.replace(", ipv6", ""))
     sidecar.start_envoy()
+    assert not sidecar.findings()  # the spec asks for that
+    rules = run(sidecar.pod.pod, "sh", "-c", "iptables-save | sed 's/-m comment --comment [^ ]* //'")
+    meshnet.remove(netns=sidecar.pod.name)
+    run(sidecar.pod.pod, "iptables-restore", text=rules)  # as Istio writes them
     assert set(sidecar.findings()) == {"one-family"}
 
 

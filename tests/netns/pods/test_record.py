@@ -1,13 +1,18 @@
 """A pod's record in the kernel: what it tells the commands, and what a forged or damaged one can't do."""
 
+import socket
+
 import pytest
 
 import meshnet
 from meshnet.core.model.plan import without_record
 from meshnet.core.reconciler import record
+from meshnet.core.reconciler.read_record import read_record
 from meshnet.core.reconciler.session import Session
-from meshnet.diagnosis.observe.agreement.judge import Answer, judge
+from meshnet.judge.answer import Answer, judge
+from meshnet.probe.listen import Listeners, listener_configs
 from tests.netns.rigging.commands import MESHNET
+from tests.netns.rigging.commands import meshnet as command
 from tests.netns.rigging.records import with_rules_of
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.specs import spec
@@ -35,13 +40,14 @@ def swap_rules(pod, other, backend="iptables-nft"):
 def test_a_lost_exclusion_shows_without_a_file_and_doctor_restores_it(pod, backend):
     write(pod, EXCLUDING, backend)
     with Session(pod.pod.ref) as session:
-        assert session.use_record().matches(session.installed_plan())
+        installed = session.installed_plan()
+    assert read_record(installed).matches(installed)
     swap_rules(pod, DEFAULT, backend)
     assert not meshnet.status(netns=pod.name).ok
     assert ".exclude.ports" in meshnet.diff(netns=pod.name).mismatch
     (finding,) = (finding for finding in meshnet.doctor(netns=pod.name) if finding.kind == "lost-rules")
-    (command,) = finding.commands
-    run_command(["sh", "-c", command.replace("| meshnet", f"| {' '.join(MESHNET)}")], check=True)
+    (fix,) = finding.commands
+    run_command(["sh", "-c", fix.replace("| meshnet", f"| {' '.join(MESHNET)}")], check=True)
     assert not meshnet.diff(EXCLUDING, netns=pod.name).differences
 
 
@@ -51,23 +57,6 @@ def test_a_record_never_overrides_a_file(pod):
     result = meshnet.verify(DEFAULT, netns=pod.name)
     assert not result.ok
     assert ":5432/tcp" in result.answer
-
-
-@pytest.mark.parametrize(
-    ("backend", "hook", "rule", "is_bypass"),
-    [
-        ("iptables-nft", "filter hook output priority -300", "tcp dport 5432 notrack", True),
-        ("nftables", "nat hook output priority -150", "tcp dport 5432 dnat to 10.77.0.1:5433", True),
-        ("nftables", "nat hook output priority -50", "tcp dport 5432 dnat to 10.77.0.1:5433", False),
-    ],
-    ids=["notrack", "earlier-nat", "later-nat"],
-)
-def test_verify_names_a_foreign_rule_that_defeats_the_spec(pod, backend, hook, rule, is_bypass):
-    write(pod, DEFAULT, backend)
-    run(pod.pod, "nft", "-f", "-", text=f"table ip other {{\nchain out {{\ntype {hook}\n{rule}\n}}\n}}\n")
-    result = meshnet.verify(DEFAULT, netns=pod.name)
-    assert result.ok != is_bypass, result
-    assert (":5432/tcp" in result.answer and "ip other out:1" in result.answer) == is_bypass
 
 
 def test_a_damaged_record_is_ignored_and_the_rules_still_count(pod):
@@ -87,6 +76,36 @@ def test_another_release_is_not_blamed_for_its_own_rules(pod, monkeypatch):
         judgement = judge(session, DEFAULT)
     assert judgement.answer is Answer.UNKNOWN
     assert "release 7.0.0" in judgement.reason
+
+
+def test_a_lost_rule_is_one_message(pod):
+    write(pod, spec())
+    run(pod.pod, "iptables-nft", "-t", "mangle", "-D", "MESHNET_DIVERT", "2")
+    verified = command("verify", "--netns", pod.name)
+    failures = [line for line in verified.out.splitlines() if line.startswith("failed")]
+    assert failures == ["failed: the kernel has lost the rule mangle.in.tproxy.accept; recreate the pod"]
+    compared = command("diff", "--netns", pod.name)
+    assert (compared.code, compared.out.count("\n"), compared.err, verified.err) == (1, 1, "", "")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "profile: istio\ninbound: {mode: redirect, originalSource: false}\noutbound: {excludeCidrs: [0.0.0.0/0]}",
+        "inbound: {refuseClosedPorts: true}",
+    ],
+    ids=["istio-exclusion", "closed-ports"],
+)
+def test_doctor_has_no_finding_for_what_the_spec_asks(pod, settings):
+    wanted = spec(f"families: [ipv4]\n{settings}")
+    write(pod, wanted)
+    with pod.pod.entered():
+        debug_port = socket.create_server(("127.0.0.1", 6060))
+        listeners = Listeners(listener_configs(wanted, 4, [("tcp", 8080)]))
+    with debug_port, listeners:
+        findings = meshnet.doctor(netns=pod.name)
+    # The listeners are root's, and so no proper proxy.
+    assert {finding.kind for finding in findings} <= {"loop"}, str(findings)
 
 
 @pytest.mark.parametrize("has_record", [True, False])

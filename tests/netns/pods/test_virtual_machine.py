@@ -35,6 +35,7 @@ def test_the_vm_sees_its_client(pod, mode, hooks, is_vm_first, backend, family, 
     ]
     for step in reversed(steps) if is_vm_first else steps:  # the NAT chain that is loaded last decides first
         step()
+    assert not meshnet.diff(rules, netns=pod.name).mismatch
     with running_proxy(pod, proxy, rules), Path(pod, "in", family) as path:
         path.listen(vm, ANY[family])
         link = path.connect()

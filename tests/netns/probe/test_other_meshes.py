@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import meshnet
-from meshnet.api.known_specs import spec_of_rules
 from meshnet.core.reconciler.session import Session
 from meshnet.core.spec.dialects.load import load_kuma
+from meshnet.judge.specs import spec_of_rules
 from meshnet.probe.listen import Listeners, listener_configs
 from tests import conformance
 from tests.netns.probe.running_pods import PLAIN_PROXY
@@ -173,6 +173,7 @@ def test_a_pod_with_its_own_user_namespace(scratch, tmp_path, backend):
         inside = ("nsenter", "-t", str(holder.pid), "-U", "-n")
         sh(scratch(), f"ip link add pod up type veth peer name eth0 netns {holder.pid}")
         output_of([*inside, "sh", "-c", "ip link set lo up; ip link set eth0 up; ip addr add 10.99.0.2/24 dev eth0"])
+        output_of([*inside, "ip", "route", "add", "default", "via", "10.99.0.1"])
         assert meshnet_init("-i", "*", "-b", "*", "--profile", "meshnet", backend, prefix=inside).code == 0
         assert meshnet.verify(pid=holder.pid)
         for uid, faults in ((1337, []), (1500, ["wrong-id"])):
@@ -180,4 +181,6 @@ def test_a_pod_with_its_own_user_namespace(scratch, tmp_path, backend):
             with background([*inside, *as_user(uid), sys.executable, "-IS", PLAIN_PROXY, "redirect", ""], log=log):
                 wait_until(lambda: "ready" in log.read_text(), explain=log.read_text)
                 result = meshnet.verify(pid=holder.pid)
+                kinds = {finding.kind for finding in meshnet.doctor(pid=holder.pid)}
+            assert ("loop" in kinds) == bool(faults)
             assert [fault.kind for fault in result.program_faults] == faults and result.ok != bool(faults), str(result)

@@ -91,7 +91,6 @@ def test_istios_loop_fails_only_a_proxy_that_has_it(pod, uid, works):
 def test_rules_that_istio_wrote(istio_pod):
     for tool in ("iptables", "ip6tables"):
         sh(istio_pod.pod, f"{tool}-save | sed 's/-m comment --comment [^ ]* //' | {tool}-restore")
-    result = meshnet.verify(netns=istio_pod.name)
-    assert result and "Istio wrote these rules, so only the probes judge them" in result.notices
+    assert meshnet.verify(netns=istio_pod.name)
     sh(istio_pod.pod, "iptables -t nat -F PREROUTING")
     assert meshnet.verify(netns=istio_pod.name).answer.startswith("traffic bypasses the proxy: from client to proxy")

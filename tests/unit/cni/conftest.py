@@ -6,6 +6,7 @@ import pytest
 
 from meshnet.cni.install import installer
 from meshnet.cni.plugin import traffic
+from meshnet.judge import untouched
 from tests.cni.api import FakeApi, injected_pod
 
 if TYPE_CHECKING:
@@ -30,4 +31,9 @@ def _no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _no_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rules are placeholders here. tests/cni simulates real ones."""
-    monkeypatch.setattr(traffic, "treats_traffic_differently", lambda *_: True)
+
+    def find_drift(session, spec, _is_starting=False):
+        return traffic.Drift(list(session.changes(spec).differences), session.diversion)
+
+    monkeypatch.setattr(traffic, "find_drift", find_drift)
+    monkeypatch.setattr(untouched, "is_untouched", lambda session, spec: not find_drift(session, spec))

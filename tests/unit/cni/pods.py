@@ -26,6 +26,7 @@ class FakeSession:
 
     def __init__(self, pod: FakePod) -> None:
         self._pod = pod
+        self.diversion = pod.diversion
 
     def changes(self, spec: Spec) -> ChangeSet:
         missing = () if self._pod.rules == [spec.name] else (f"+ rules of {spec.name}",)
@@ -50,6 +51,7 @@ class FakeSession:
 class FakePod:
     """A fake namespace. ``rules`` lists the names of the applied specs, and ``drift`` any extra differences.
 
+    ``diversion`` describes another program's rule that diverts traffic.
     ``error``, if set, is raised by apply and remove. ``backends`` records the backend requested by each session.
     """
 
@@ -58,6 +60,7 @@ class FakePod:
         self.device, self.inode = 4, inode
         self.rules: list[str] = []
         self.drift: tuple[str, ...] = ()
+        self.diversion = ""
         self.backends: list[str] = []
         self.error: MeshnetError | None = None
         self.is_current = self.is_initial = False

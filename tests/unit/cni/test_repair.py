@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from meshnet.cni.agent import repair as module
+from meshnet.cni.agent.evictions import COOLDOWN_SECONDS, Evictor
 from meshnet.cni.agent.repair import POLICIES, UNCAPTURED_LABEL, repair
 from meshnet.cni.plugin.config import parse_config
 from meshnet.cni.sandboxes import Sandbox
@@ -218,6 +219,28 @@ def test_incomplete_repair_is_reported_as_drifted(node: Node) -> None:
     node.start_pod("web").drift = ("- a rule before all others",)
     assert node.repair("apply") == {"web": "drifted"}
     assert node.reports[0].details == "- a rule before all others"
+
+
+@pytest.mark.parametrize("policy", ["apply", "delete"])
+def test_another_programs_rule_causes_no_write_and_no_eviction(node: Node, policy: str) -> None:
+    pod = node.start_pod("web")
+    pod.rules = ["web"]
+    pod.diversion = "remove the NOTRACK rule"
+    assert node.repair(policy) == {"web": "drifted"}
+    assert node.reports[0].details.startswith(pod.diversion)
+    assert (pod.backends, node.api_calls) == (["auto"], [])
+
+
+def test_a_replacement_with_another_programs_rule_is_never_evicted(node: Node) -> None:
+    now = [0.0]
+    evictor = Evictor(clock=lambda: now[0])
+    for name, state in (("first", "deleted"), ("replacement", "drifted")):
+        node.manifests.clear()
+        node.start_pod(name).diversion = "remove the rule before meshnet's"
+        node.manifests[0]["metadata"]["ownerReferences"] = [{"kind": "ReplicaSet", "uid": "web", "controller": True}]
+        (report,) = repair(node, CONFIG, "here", "delete", evictor=evictor)  # type: ignore[arg-type]
+        assert report.state == state
+        now[0] += 2 * COOLDOWN_SECONDS
 
 
 FAILED = {"terminated": {"exitCode": 126}}

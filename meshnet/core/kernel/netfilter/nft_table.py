@@ -39,6 +39,7 @@ DELETE_CHAIN = SUBSYSTEM << 8 | 5
 TABLE_NAME = CHAIN_TABLE = 1
 TABLE_USERDATA = 6
 CHAIN_NAME = 3
+CHAIN_HOOK = 4
 CHAIN_POLICY = 5
 NF_ACCEPT = b"\0\0\0\1"
 NON_RECURSIVE = 0x100
@@ -60,6 +61,23 @@ def tables(family: Family) -> tuple[str, ...]:
 def inet_tables() -> tuple[tuple[str, str], ...]:
     """Return (name, comment) for each inet table. Raises PermissionMissing without CAP_NET_ADMIN."""
     return tuple(_list_tables(INET))
+
+
+def base_chains() -> list[tuple[bool, str, str]]:
+    """Return (whether its table is an inet table, table, name) for each chain that has a hook, in any family."""
+    try:
+        with Netlink(NETFILTER, "nft chains") as netlink:
+            bodies = netlink.dump(GET_CHAIN, nfgenmsg(0), repeat_until_stable=False)  # traffic changes the counters
+    except OSError as error:
+        if error.errno in UNSUPPORTED_ERRNOS:
+            return []
+        raise kernel_error(error.errno or 0, "listing nft chains") from error
+    chains = ((body[0], parse_attributes(body, NFGENMSG_SIZE)) for body in bodies)
+    return [
+        (family == INET, decode_string(attrs[CHAIN_TABLE]), decode_string(attrs[CHAIN_NAME]))
+        for family, attrs in chains
+        if CHAIN_HOOK in attrs
+    ]
 
 
 def delete_empty_table(family: Family, table: str) -> bool:

@@ -210,6 +210,10 @@ def is_hidden(table: str, text: str) -> bool:
     return f"\n# Table `{table}' " in f"\n{text}"
 
 
+def has_hidden_table(text: str) -> bool:
+    return "\n# Table `" in f"\n{text}"
+
+
 def _complete_output(result: CommandResult, family: Family, tables: tuple[str, ...]) -> str:
     """Return the output of iptables-nft-save, with meshnet's rules in the tables that it couldn't print."""
     if result.code == EXIT_VERSION_PROBLEM:  # it has stopped at the first such table

@@ -176,6 +176,7 @@ def _inbound(rules: Selection, is_istio: bool, routing: Iterable[PolicyRule | Ro
         original_source=is_tproxy if is_istio else keeps_source,
         own_pod=is_istio or bool(rules.select("*.own-pod.*")),
         validation_port=_first_port(validation.ports()),
+        refuse_closed_ports=bool(rules.select("*.closed-port.*")),
     )
     if inbound.ports != ALL and _connects_to_loopback(inbound, rules, routing):
         inbound = replace(inbound, connect_to="loopback")

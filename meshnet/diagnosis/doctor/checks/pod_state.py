@@ -14,31 +14,59 @@ EXCLUSION_KINDS = ("earlier-rule", "half-excluded", "not-redirected")
 
 
 def with_pod_state(findings: list[Finding], pod: PodState, namespace_option: str, *, is_asked: bool) -> list[Finding]:
-    """Return the findings for a pod with a record. If the user ``is_asked`` about one connection, none is added."""
+    """Return the findings for a pod. If the user ``is_asked`` about one connection, none is added."""
     findings = [finding for finding in findings if not _is_wanted(finding, pod)]
-    if not pod.mismatch:
+    if pod.has_losses:
+        # A look-alike rule would cure the symptom, but verify would still fail, and remove would leave it behind.
+        fix, commands = _restoration(pod, namespace_option)
+        findings = [
+            replace(finding, fix=fix, commands=commands, tried=bool(commands)) if _patches_rules(finding) else finding
+            for finding in findings
+        ]
+    if is_asked:
         return findings
+    if pod.mismatch and not any(_explains(finding, pod) for finding in findings):
+        findings.insert(0, _describe_mismatch(pod, namespace_option))
+    if pod.unknown and not any(finding.severity == "unknown" for finding in findings):
+        summary = "cannot tell whether the pod follows its spec"
+        findings.append(Finding("unreadable-rules", None, summary, (pod.unknown,), "", severity="unknown"))
+    if pod.record_problem:
+        fix = "apply the pod's spec again, or recreate the pod"
+        findings.append(Finding("damaged-record", None, pod.record_problem, (), fix, severity="warning"))
+    return findings
+
+
+def _describe_mismatch(pod: PodState, namespace_option: str) -> Finding:
+    if pod.culprit:
+        summary = "another program's rule changes what the pod intercepts"
+        return Finding("diverted", None, summary, (pod.culprit, pod.mismatch), "remove or narrow that rule")
     fix, commands = _restoration(pod, namespace_option)
-    revised = []
-    for finding in findings:
-        if pod.has_losses and finding.commands and not _blames_foreign_rule(finding):
-            # A look-alike rule would cure the symptom, but verify would still fail, and remove would leave it behind.
-            finding = replace(finding, fix=fix, commands=commands, tried=bool(commands))
-        revised.append(finding)
-    is_explained = any(finding.severity == "error" and finding.kind not in SOCKET_KINDS for finding in revised)
-    if is_explained or is_asked:
-        return revised
     details = (pod.mismatch, "`meshnet diff` shows all differences")
-    drift = Finding("lost-rules", None, "the pod's rules no longer follow its spec", details, fix)
-    others = (finding for finding in revised if finding.kind != drift.kind)
-    return [replace(drift, commands=commands, tried=bool(commands)), *others]
+    summary = "the pod's rules no longer follow its spec"
+    return Finding("lost-rules", None, summary, details, fix, commands=commands, tried=bool(commands))
+
+
+def _explains(finding: Finding, pod: PodState) -> bool:
+    """Return whether a finding already reports the pod's mismatch."""
+    if finding.severity != "error" or finding.kind in SOCKET_KINDS:
+        return False
+    if pod.culprit:
+        return finding.culprit is not None and pod.culprit.endswith(finding.culprit.rule)
+    return not _blames_foreign_rule(finding)
+
+
+def _patches_rules(finding: Finding) -> bool:
+    return bool(finding.commands) and not _blames_foreign_rule(finding)
 
 
 def _is_wanted(finding: Finding, pod: PodState) -> bool:
     if finding.kind == "one-family":
         return pod.names_families
-    blames_own_rule = finding.culprit is not None and not _blames_foreign_rule(finding)
-    return not pod.mismatch and finding.kind in EXCLUSION_KINDS and blames_own_rule
+    if finding.culprit is None or _blames_foreign_rule(finding):
+        return False
+    has_other_own_rules = pod.mismatch and not pod.culprit
+    is_refusal = RuleId.from_comment(finding.culprit.comment).has_pass("closed-port")
+    return not has_other_own_rules and (finding.kind in EXCLUSION_KINDS or is_refusal)
 
 
 def _blames_foreign_rule(finding: Finding) -> bool:

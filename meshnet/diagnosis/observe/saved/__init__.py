@@ -2,7 +2,7 @@
 
 It is one JSON object with these keys:
 
-- ``meshnet_snapshot``: The version of the format: 11.
+- ``meshnet_snapshot``: The version of the format: 12.
 - ``namespace``: The name, path or pid, which suggested commands use.
 - ``rules``: The output of ``iptables-save`` for each family and variant, the output of ``nft``, and the kernel's list
   of base chains.
@@ -20,7 +20,7 @@ It is one JSON object with these keys:
 - ``container_host``: On a Docker or podman host: each container's name, addresses, bridges, MAC addresses, published
   ports, listeners and the name servers that Docker asks for it, and where docker-proxy and tunnel clients connect to.
 - ``lost_rules``: The ids of rules that the stored specs need, but the namespace lacks.
-- ``pod_state``: For a pod with a record: its spec, and whether it follows that spec.
+- ``pod_state``: For a pod that meshnet has set up: its spec, whether it follows that spec, and why not.
 - ``recording``: With ``--from``, ``--to`` and ``--watch`` or ``--try``: the question, and the headers, classes of
   messages, traced rules and sockets of its attempts and of the local connections that may relay them. It also has the
   reasons that meshnet's proxies gave for those, which may name a domain. Doctor shows their timeline unless you ask

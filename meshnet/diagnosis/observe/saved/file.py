@@ -14,7 +14,7 @@ from meshnet.diagnosis.observe.saved.schema import OBSERVATION
 from meshnet.diagnosis.subject import check_size
 from meshnet.host.user_files import MAX_FILE_BYTES
 
-VERSION = 11
+VERSION = 12
 OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules", "lookup_bypasses", "first_bindable_ports")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
@@ -79,6 +79,7 @@ def _upgrade(document: dict[str, object], version: int) -> None:
     document.setdefault("stored_listeners", [])
     document.setdefault("container_host", {"containers": [], "relays": []})
     _fill_in([document], tun_devices=[], silent_neighbours=[], attached=[], pod_state=None)
+    _fill_in([document["pod_state"]], culprit="", unknown="", record_problem="")
     match document:
         case {"rules": {"devices": list(devices)}}:
             _fill_in(devices, mtu=0)

@@ -392,7 +392,16 @@ ATTACHED = record(
     programs=PROGRAMS,
     silent_neighbours=NEIGHBOURS,
 )
-POD_STATE = record(PodState, mismatch=MESSAGE, has_losses=FLAG, names_families=FLAG, spec_json=text(MAX_SPEC_LENGTH))
+POD_STATE = record(
+    PodState,
+    mismatch=MESSAGE,
+    has_losses=FLAG,
+    names_families=FLAG,
+    spec_json=text(MAX_SPEC_LENGTH),
+    culprit=MESSAGE,
+    unknown=MESSAGE,
+    record_problem=MESSAGE,
+)
 OBSERVATION = record(
     Observation,
     namespace=("ref", NAMESPACE),

@@ -15,6 +15,7 @@ from meshnet.core.model.facts import Facts
 from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import ChangeSet, Plan, Receipt, Step
 from meshnet.host.change_results import Changes, Difference
+from meshnet.judge.answer import Answer, Judgement
 from tests.unit.cli.invocation import HEAD, parse_json
 
 if TYPE_CHECKING:
@@ -91,11 +92,16 @@ class FakeSession:
         return Receipt(self.backend, self.change_set)
 
 
+def judge(session, spec, origin):
+    return Judgement(spec, origin, Answer.FOLLOWS if session.change_set.empty else Answer.DIFFERS)
+
+
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
     monkeypatch.setattr(api, "Session", FakeSession)
     monkeypatch.setattr(api, "may_be_host", lambda _namespace: False)
     monkeypatch.setattr("meshnet.checks.table.CHECKS", ())
+    monkeypatch.setattr("meshnet.api.differences.judge", judge)
     monkeypatch.setattr("meshnet.core.kernel.netfilter.nft_outline.read_outlines", lambda: ())
     monkeypatch.setattr(api, "with_connections", lambda changes, *_, **__: changes)
     for name in ("change_set", "error", "backend"):

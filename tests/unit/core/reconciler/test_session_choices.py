@@ -25,7 +25,7 @@ from meshnet.core.reconciler.kernel_support import early_demux, fallback
 from meshnet.core.reconciler.session import NO_IPV6_ROUTES, Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.core.render.plan import render
-from meshnet.diagnosis.observe.agreement.judge import judge
+from meshnet.judge import answer
 from tests.netns.rigging import specs
 from tests.unit.core.compiler.short_hosts import LAN, TPROXY, host
 from tests.unit.core.reconciler.memory import LimitedHost, MemoryHost
@@ -293,7 +293,8 @@ def test_a_pod_from_0_2_0_is_recognised_on_a_kernel_without_the_demux_fix(machin
     monkeypatch.setattr(early_demux, "_has_fix", False)
     monkeypatch.setattr(sysctl, "is_enabled", lambda: True)
     monkeypatch.setattr(sysctl, "is_writable", lambda: True)
+    monkeypatch.setattr(answer, "has_other_rules", lambda *_: False)
     spec = specs.spec("inbound: {mode: redirect}\ndns: {capture: all}")
     with open_session() as session:
         session.apply_plan(render(compile_as(Release.V0_2, (spec,), machine.facts), LEGACY))
-        assert judge(session, spec).follows
+        assert answer.judge(session, spec).follows

@@ -35,7 +35,7 @@ class Reference:
 
 def recorded_references(spec: Spec, facts: Facts, is_starting: bool) -> Iterator[Reference]:
     """Yield the rules that a pod with a record may have."""
-    for variant in _in_both_profiles(spec, facts):
+    for variant in in_both_profiles(spec, facts):
         yield Reference(rules_from_spec(variant, facts=facts), is_starting)
 
 
@@ -43,7 +43,7 @@ def unrecorded_references(
     spec: Spec, facts: Facts, is_starting: bool, rule_ids: Collection[RuleId]
 ) -> Iterator[Reference]:
     """Yield the rules that a pod without a record may have, given the ids of those that it has."""
-    for variant in _in_both_profiles(spec, facts):
+    for variant in in_both_profiles(spec, facts):
         yield from _closest(variant, facts, rule_ids, is_starting)
     if is_starting and not any(rule_id.is_within(VALIDATION_RULE) for rule_id in rule_ids):
         return
@@ -52,10 +52,8 @@ def unrecorded_references(
         yield from _closest(older, facts, rule_ids, compares_validation=False)
 
 
-def with_node_of_rules(facts: Facts, spec: Spec, rules: Mapping[Family, RuleSet]) -> Facts:
-    """Take ``node`` from the rules of a pod without a record. That it means other addresses now is no fault."""
-    if not spec.inbound.excludes_node:
-        return facts
+def node_of_rules(spec: Spec, rules: Mapping[Family, RuleSet]) -> tuple[Cidr, ...]:
+    """Return what ``node`` stood for in a pod without a record, or (). It may mean other addresses now."""
     node: list[Cidr] = []
     for family, rule_set in rules.items():
         exclusions = (rule for rule in rule_set.rules() if rule.id.is_named("in.exclude.sources"))
@@ -66,9 +64,9 @@ def with_node_of_rules(facts: Facts, spec: Spec, rules: Mapping[Family, RuleSet]
         )
         for first, last in subtract_ranges(excluded, listed):
             if len(node) + last - first >= MAX_NODE_ADDRESSES:
-                return facts
+                return ()
             node += [Cidr(family, address, ADDRESS_BITS[family]) for address in range(first, last + 1)]
-    return replace(facts, node=tuple(node)) if node else facts
+    return tuple(node)
 
 
 def _closest(spec: Spec, facts: Facts, rule_ids: Collection[RuleId], compares_validation: bool) -> Iterator[Reference]:
@@ -77,7 +75,7 @@ def _closest(spec: Spec, facts: Facts, rule_ids: Collection[RuleId], compares_va
         yield Reference(loaded, compares_validation, earlier.OPTIONAL_GROUPS)
 
 
-def _in_both_profiles(spec: Spec, facts: Facts) -> Iterator[Spec]:
+def in_both_profiles(spec: Spec, facts: Facts) -> Iterator[Spec]:
     """Yield the spec, and then the same in the other profile if that supports its settings."""
     yield spec
     if spec.profile == "istio":

@@ -11,15 +11,17 @@ from meshnet.core.model.spec import Spec
 from meshnet.core.reconciler.session import CLASH_WARNING, Session
 
 
-def report_changed_facts(session: Session, spec: Spec) -> None:
-    """Add a notice to the session for each recorded fact that is different now."""
-    if session.recorded is None:
-        return
+def report_changed_facts(session: Session, spec: Spec) -> tuple[str, ...]:
+    """Return a note for each recorded fact that is different now, and add them to the session's notices."""
+    assert session.recorded is not None
     if not session.recorded.has_clash_modules:
         session.warn(f"the last apply {CLASH_WARNING}")
+    notes: tuple[str, ...] = ()
     with debug.suppress(MeshnetError):
-        changes = list(_changes(session, spec))
-        session.note(*(f"{change}; apply the spec again, or recreate the pod, to follow that" for change in changes))
+        advice = "apply the spec again, or recreate the pod, to follow that"
+        notes = tuple(f"{change}; {advice}" for change in _changes(session, spec))
+    session.note(*notes)
+    return notes
 
 
 def _changes(session: Session, spec: Spec) -> Iterator[str]:

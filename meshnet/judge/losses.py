@@ -43,12 +43,18 @@ class Losses:
 
 
 def find_recorded_losses(plan: Plan, installed: Plan) -> Losses:
-    """Return all that is missing from a plan which this release has written."""
+    """Return all that is missing from a plan which was written."""
     return Losses(tuple(_absent_ids(plan, installed)), tuple(_lost_routing(plan, installed)))
 
 
+def lost_addresses(plan: Plan) -> Losses:
+    """Return the plan's addresses that ``lo`` lacks. The checksum of the rules doesn't cover them."""
+    addresses = tuple(entry for entry in plan.routing if isinstance(entry, LocalAddress))
+    return find_recorded_losses(Plan(routing=addresses), Plan())
+
+
 def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> Losses:
-    """Compare the session's namespace with the specs."""
+    """Compare a host with its specs. It has no record, but its store knows which rules were written."""
     session.compile(specs)  # for the istio profile, this makes Istio's own rules count as installed
     installed = session.installed_plan()
     present = _count_ids(installed)
@@ -65,11 +71,22 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
 
 
 def _absent_ids(plan: Plan, installed: Plan) -> list[RuleId]:
-    present = _count_ids(installed)
-    absent = list(_count_ids(plan) - present)
-    if installed.backends in ((), plan.backends):
-        return absent
-    return [rule_id for rule_id in absent if rule_id.base not in present]  # each backend has its own number of rules
+    """Return the ids of the planned rules that are gone, unless another form of the rule has taken their place."""
+    if any(installed.rules()) and bool(installed.nft) != bool(plan.nft):  # the rules have other forms and numbers
+        present = {rule_id.base for rule_id in _count_ids(installed)}
+        return [rule_id for rule_id in _count_ids(plan) if rule_id.base not in present]
+    planned = Counter(_identified_rules(plan))
+    actual = Counter(_identified_rules(installed))
+    replaced = {(family, rule_id) for family, rule_id, text in actual if (family, rule_id, text) not in planned}
+    absent = (rule_id for family, rule_id, _ in planned - actual if (family, rule_id) not in replaced)
+    return list(dict.fromkeys(absent))
+
+
+def _identified_rules(plan: Plan) -> Iterator[tuple[int, RuleId, str]]:
+    """Yield each rule's family, id and text. An nftables table serves both families, and has the family 0."""
+    parts = [(table.family, Plan((table,))) for table in plan.tables]
+    for family, part in (*parts, (0, Plan(nft=plan.nft))):
+        yield from ((family, rule_id, text) for text in part.rules() for rule_id in find_rule_ids(text))
 
 
 def _compile_as_written(session: Session, specs: Sequence[AnySpec], known_ids: set[RuleId]) -> Plan:

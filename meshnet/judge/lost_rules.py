@@ -1,21 +1,37 @@
-"""Find the rules of a namespace's stored specs that are gone, as after a firewall reload."""
+"""Find what a host has lost of its specs, as after a firewall reload, for ``verify`` and doctor."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from meshnet.core.compiler.draft import KEEP_NAT_RULE
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace
-from meshnet.core.model.errors import MeshnetError
+from meshnet.core.model.errors import MeshnetError, StoreError
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.reconciler.session import Session
 from meshnet.diagnosis.doctor.checks.lost_rules import is_deciding
 from meshnet.diagnosis.observe.active_rules import RuleDumps
 from meshnet.host import applied_specs
+from meshnet.host.store import read_store
 from meshnet.host.store_format import Stored
+from meshnet.judge.losses import Losses, find_losses, is_written_by_istio
 
 MAX_LOST_RULES = 1000
+
+
+def find_host_losses(session: Session, specs: Sequence[AnySpec]) -> Losses | None:
+    """Return the rules and routes that are gone, or None if Istio wrote the rules, which then have no ids."""
+    session.compile(specs)  # for the istio profile, this makes Istio's own rules count as installed
+    if is_written_by_istio(session.installed_plan()):
+        return None
+    try:
+        return find_losses(session, specs, read_store(session.namespace))
+    except StoreError:
+        return Losses()
 
 
 def read_lost_rules(namespace: Namespace, stored: Stored, dumps: RuleDumps) -> tuple[str, ...]:
