@@ -1,202 +1,234 @@
-"""Law 8: all commands agree on whether a pod follows its spec, and real packets say who is right."""
+"""Law 8: all commands agree on whether a pod follows its spec, and real packets say who is right.
 
-import contextlib
-import json
-import random
-import selectors
-import socket
-from dataclasses import dataclass
-from functools import partial
+The table has each pod of ``judged_pods.py`` untouched, without each of its rules and routes, and with each kind of
+other program's rule. CI runs a sample with every kind of change. ``-s`` prints a line for each cell.
+"""
+
+import re
 
 import pytest
-import yaml
 
 import meshnet
-from meshnet.cni.plugin.traffic import treats_traffic_differently
-from meshnet.core.compiler.earlier import Release, compile_as
-from meshnet.core.kernel import links
-from meshnet.core.model.plan import without_record
-from meshnet.core.model.spec import port as port_range
-from meshnet.core.model.value import replace
-from meshnet.core.reconciler.session import Session
-from meshnet.diagnosis.doctor.checks.lost_rules import SOCKET_KINDS
-from tests.cni.runner import run_plugin
-from tests.netns.probe.running_pods import INIT_BACKENDS
-from tests.netns.rigging.commands import meshnet_init
-from tests.netns.rigging.pods import CLIENT, INET, POD, REMOTE
-from tests.netns.rigging.records import with_rules_of
-from tests.netns.rigging.shell import run
-from tests.seed import SEED
+from meshnet.core.model.rule_id import find_rule_ids
+from tests.netns.pods.judged_pods import BACKENDS, EXCLUDED, WITH_FILE, WITHOUT_FILE, JudgedPod
+from tests.netns.rigging import foreign
+from tests.netns.rigging.pods import CLIENT, REMOTE
+from tests.netns.rigging.shell import run, sh
 
-pytestmark = [pytest.mark.slow, pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.law(8)]
 
-APP_PORTS = (8080, 9090)
-SERVER_PORTS = (443, 5432)
-TRANSPARENT = {4: (socket.SOL_IP, socket.IP_TRANSPARENT), 6: (socket.IPPROTO_IPV6, 75)}
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 34))]
+KINDS = list(BACKENDS)
+DAMAGED_RECORD = "ignoring the pod's record"
 
 
-@dataclass
-class DrawnPod:
-    pod: object
-    folder: object
-    writer: str
-    backend: str
-    release: str
-    spec: meshnet.Spec = None
-
-    @property
-    def file(self):
-        return self.folder / "pod.json"
-
-    def write(self, rng):
-        mode = rng.choice(["tproxy", "redirect"])
-        excludes = [rng.random() < 0.5 for _ in range(3)]
-        if self.writer == "init":
-            flags = ["-m", mode.upper(), "-i", "*", "-b", "*", "--dual-stack", "--profile", "meshnet"]
-            flags += ["-d", "9090"] * excludes[0] + ["-o", "5432"] * excludes[1] + ["-x", "10.5.0.0/16"] * excludes[2]
-            prefix = ("ip", "netns", "exec", self.pod.name)
-            init = partial(meshnet_init, *flags, INIT_BACKENDS[self.backend], prefix=prefix)
-            assert init().code == 0
-            fields = yaml.safe_load(init("--print-spec").out)
-        else:
-            fields = {"apiVersion": "meshnet/v1", "kind": "Interception", "inbound": {"mode": mode}}
-            fields["inbound"] |= {"excludePorts": [9090]} if excludes[0] else {}
-            fields["outbound"] = {"excludePorts": [5432]} if excludes[1] else {}
-            fields["dns"] = {"capture": "all"} if excludes[2] else {}
-        self.file.write_text(json.dumps(fields))
-        self.spec = meshnet.load(self.file)
-        if self.writer == "apply":
-            meshnet.apply(self.file, netns=self.pod.name, backend=self.backend)
-        elif self.writer == "cni":
-            assert self.plugin("ADD").returncode == 0
-        self._as_release()
-
-    def _as_release(self):
-        with Session(self.pod.pod.ref, self.backend) as session:
-            if self.release == "0.8.0":
-                session.apply_plan(without_record(session.compile(self.spec)))
-            elif self.release == "0.7.0":
-                session.apply_plan(session.compile_with(partial(compile_as, Release.V0_7), self.spec))
-
-    def plugin(self, verb):
-        config = {"cniVersion": "1.1.0", "name": "net", "type": "meshnet-cni", "backend": self.backend}
-        config |= {"stateDir": str(self.folder / "state"), "logFile": str(self.folder / "cni.log")}
-        config |= {"interception": json.loads(self.file.read_text()), "prevResult": {"cniVersion": "1.1.0"}}
-        path = f"/run/netns/{self.pod.name}"
-        return run_plugin(verb, "meshnet-cni", json.dumps(config).encode(), netns=path, node=self.pod.client)
-
-    def insert_rule(self, family, table, chain, port, target):
-        if self.backend == "nftables":
-            rule = f"meta nfproto ipv{family} tcp dport {port} counter {target.lower()}"
-            run(self.pod.pod, "nft", f"insert rule inet meshnet {table}_{chain.lower()} {rule}")
-        else:
-            tool = self.backend.replace("iptables", "ip6tables" if family == 6 else "iptables")
-            run(self.pod.pod, *f"{tool} -t {table} -I MESHNET_{chain} -p tcp --dport {port} -j {target}".split())
-
-    def answers(self):
-        target = {"netns": self.pod.name}
-        with Session(self.pod.pod.ref) as session:
-            needs_repair = treats_traffic_differently(session, self.spec)
-        answers = {
-            "verify": meshnet.verify(self.file, **target).ok,
-            "diff": not meshnet.diff(self.file, **target),
-            "CHECK": self.plugin("CHECK").returncode == 0,
-            "repair": not needs_repair,
-        }
-        if self.release == "today":  # without a record, these two have only the rules to go by
-            errors = [finding for finding in meshnet.doctor(**target) if finding.severity == "error"]
-            answers["status"] = meshnet.status(**target).ok
-            answers["doctor"] = all(finding.kind in SOCKET_KINDS for finding in errors)
-        return answers
+def nft_chain(hook, rule):
+    return f"nft 'table {{nft}} other {{{{ chain c {{{{ type {hook}; {rule}; }}}}; }}}}'"
 
 
-def listen(stack, namespace, family, port):
-    with namespace.entered():
-        listener = stack.enter_context(socket.socket(INET[family]))
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    listener.setsockopt(*TRANSPARENT[family], 1)
-    if family == 6:
-        listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-    listener.bind(("", port))
-    listener.listen()
-    return listener
+TO_PROXY = "-d {excluded} -p tcp -j REDIRECT --to-ports 15001"
+NOTRACK = (
+    "{same} -t raw -A OUTPUT -p tcp --dport 443 -j NOTRACK; {same} -t raw -A PREROUTING -p tcp --sport 443 -j NOTRACK"
+)
+IDLE = "{own_chain} -m comment --comment idle"
+
+OTHER_RULES = {
+    "appended redirect": (
+        "REDIRECT",
+        f"{{same}} -t nat -N X; {{same}} -t nat -A OUTPUT -j X; {{same}} -t nat -A X {TO_PROXY}",
+    ),
+    "redirect in the other iptables": ("REDIRECT", f"{{other}} -t nat -A OUTPUT {TO_PROXY}"),
+    "redirect in nftables": (
+        "redirect",
+        nft_chain("nat hook output priority 0", "{nft} daddr {excluded} tcp dport 443 redirect to 15001"),
+    ),
+    "inbound redirect": ("15006", "{same} -t nat -A PREROUTING -p tcp --dport 15020 -j REDIRECT --to-ports 15006"),
+    "proxy's traffic redirected": ("15001", "{same} -t nat -A OUTPUT -p tcp --dport 443 -j REDIRECT --to-ports 15001"),
+    "earlier dnat": ("dnat", nft_chain("nat hook output priority -150", "tcp dport 443 dnat to {server}:5432")),
+    "later dnat": ("dnat", nft_chain("nat hook output priority -50", "tcp dport 443 dnat to {server}:5432")),
+    "dnat in the other iptables": ("DNAT", "{other} -t nat -A OUTPUT -p tcp --dport 443 -j DNAT --to {server}:5432"),
+    "accept first": ("ACCEPT", "{same} -t nat -I OUTPUT -p tcp --dport 443 -j ACCEPT"),
+    "inbound accept first": ("ACCEPT", "{same} -t mangle -I PREROUTING -i eth0 -p tcp --dport 80 -j ACCEPT"),
+    "notrack": ("NOTRACK|notrack", NOTRACK),
+    "notrack and an idle rule": ("NOTRACK|notrack", f"{NOTRACK}; {IDLE}"),
+    "notrack in nftables": ("notrack", nft_chain("filter hook output priority -310", "tcp dport 443 notrack")),
+    "notrack for UDP": ("NOTRACK|notrack", "{same} -t raw -A OUTPUT -p udp --dport 123 -j NOTRACK"),
+    "proxy's mark": ("MARK", "{same} -t raw -A PREROUTING -i eth0 -p tcp --dport 80 -j MARK --set-mark 1337"),
+    "mark cleared": ("mark", nft_chain("route hook output priority -140", "tcp sport 80 meta mark set 0")),
+    "mark in other bits": ("MARK", "{same} -t mangle -A OUTPUT -j MARK --set-mark 0x10000/0x10000"),
+    "policy rule for main": ("lookup (254|main)", "{ip} rule add pref 50 lookup main"),
+    "policy rule for a local route": (
+        "lookup 77|table 77",
+        "{ip} route add local default dev lo table 77; {ip} rule add pref 50 to {client} lookup 77",
+    ),
+    "policy rule for an empty table": ("lookup 77", "{ip} rule add pref 50 lookup 77"),
+    "firewall": (
+        "DROP",
+        "{same} -A INPUT -p tcp --dport 7777 -j DROP; {same} -t raw -I OUTPUT -p udp --dport 7 -j DROP",
+    ),
+    "source nat": ("MASQUERADE", "{same} -t nat -I POSTROUTING -o eth0 -j MASQUERADE"),
+    "idle rule": ("idle", IDLE),
+    "exemption in meshnet's chain": ("443", "{own_chain} -p tcp --dport 443 -j RETURN"),
+}
+"""Each has a pattern that names it, and its commands. Whether it changes anything depends on the pod."""
 
 
-def where_connections_land(pod):
-    """Return the port of the listener that accepts each connection, or None."""
-    landings = {}
-    with contextlib.ExitStack() as stack:
-        selector = stack.enter_context(selectors.DefaultSelector())
-        for family in (4, 6):
-            for namespace, ports in ((pod.pod, (15001, 15006, *APP_PORTS)), (pod.client, SERVER_PORTS)):
-                for port in ports:
-                    selector.register(listen(stack, namespace, family, port), selectors.EVENT_READ, port)
-        for family in (4, 6):
-            for sender, address, ports in ((pod.client, POD, APP_PORTS), (pod.pod, CLIENT, SERVER_PORTS)):
-                for port in ports:
-                    with sender.entered():
-                        client = stack.enter_context(socket.socket(INET[family]))
-                    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-                    client.setblocking(False)
-                    client.connect_ex((address[family], port))
-                    landings[family, port] = None
-                    for key, _ in selector.select(10):
-                        stack.enter_context(key.fileobj.accept()[0])
-                        landings[family, port] = key.data
-    return landings
+@pytest.fixture
+def judged(pod, kind, tmp_path, monkeypatch):
+    return JudgedPod(pod, kind, tmp_path, monkeypatch)
 
 
-def leave_alone(*_):
-    pass
+def wrong_answers(cell, answers, expected, mentions=""):
+    """Print the cell's line, and return the answers that aren't as expected, or lack a pattern."""
+    wrong = {
+        f"{cell}: {command}": answer
+        for command, answer in answers.items()
+        if answer.follows is not expected[command] or not re.search(mentions, answer.text)
+    }
+    print(f"\ncell {'WRONG' if wrong else 'right'} ({len(wrong)} of {len(answers)}): {cell}", *wrong.items())
+    return wrong
 
 
-def gain_an_address(_rng, drawn):
-    drawn.pod.add_second_network()
+def all_say(follows):
+    return dict.fromkeys((*WITH_FILE, *WITHOUT_FILE), follows)
 
 
-def exempt_a_port(rng, drawn):
-    """This is harmless if the spec excludes that port too."""
-    family = rng.choice([4, 6])
-    if rng.random() < 0.5:
-        drawn.insert_rule(family, "nat", "OUT", rng.choice(SERVER_PORTS), "RETURN")
+def in_sample(*values, is_sampled):
+    return pytest.param(*values, marks=[] if is_sampled else [pytest.mark.long])
+
+
+@pytest.mark.parametrize("kind", [in_sample(kind, is_sampled=kind in ("long", "0.8.0", "0.9.0")) for kind in KINDS])
+def test_an_untouched_pod_follows(judged):
+    connections = judged.where_connections_go()
+    for family in (4, 6):
+        assert (connections[f"inbound {family}"], connections[f"outbound {family}"]) == (15006, 15001)
+    assert connections["excluded outbound 4"] == "direct" and None not in connections.values()
+    assert not wrong_answers(f"{judged.kind}: untouched", judged.answers(), all_say(True))
+
+
+def rule_deletions(judged):
+    """Yield the text of each rule, and the scripts that delete and restore it."""
+    if judged.backend == "nftables":
+        listings = [("nft -f -", "flush ruleset\n" + run(judged.namespace, "nft", "-s", "list", "ruleset"))]
     else:
-        table = "mangle" if drawn.spec.inbound.mode == "tproxy" else "nat"
-        drawn.insert_rule(family, table, "INBOUND", 8080, "RETURN")
+        tools = (foreign.tool(judged.backend, family, "save") for family in (4, 6))
+        listings = [(tool.replace("save", "restore"), run(judged.namespace, tool)) for tool in tools]
+    for command, listing in listings:
+        lines = listing.splitlines(keepends=True)
+        for index, line in enumerate(lines):
+            if "comment" in line and not line.startswith("\tcomment"):
+                rest = "".join((*lines[:index], *lines[index + 1 :]))
+                yield (
+                    f"{command.split()[0]} {line.strip()}",
+                    *(f"{command} <<'END'\n{text}END" for text in (rest, listing)),
+                )
 
 
-def load_other_rules(rng, drawn):
-    """Swap one exclusion behind the record's back."""
-    outbound = drawn.spec.outbound
-    excluded = () if outbound.exclude_ports else (port_range(rng.choice(SERVER_PORTS)),)
-    other = replace(drawn.spec, outbound=replace(outbound, exclude_ports=excluded))
-    with Session(drawn.pod.pod.ref, drawn.backend) as session:
-        session.apply_plan(with_rules_of(session.installed_plan(), session.compile(other)))
+def route_deletions(judged):
+    for ip in ("ip -4", "ip -6"):
+        entries = [
+            f"route {line} proto 109"
+            for line in sh(judged.namespace, f"{ip} route ls table all proto 109").splitlines()
+        ]
+        for priority, rule in re.findall(r"(\d+):\s+(.* proto 109)", sh(judged.namespace, f"{ip} -d rule")):
+            entries.append(f"rule pref {priority} {rule}")
+        if "::6/128" in sh(judged.namespace, f"{ip} addr"):
+            entries.append("addr ::6/128 dev lo nodad")
+        for entry in entries:
+            kind, _, rest = entry.partition(" ")
+            yield f"{ip} {entry}", f"{ip} {kind} del {rest}", f"{ip} {kind} add {rest}"
 
 
-CHANGES = {"none": [leave_alone], "fact": [gain_an_address], "rule": [exempt_a_port, load_other_rules]}
+def judge_deletion(judged, text, has_changed):
+    answers = judged.answers()
+    cell = f"{judged.kind}: without {text}"
+    is_record = not text.startswith("ip -") and not find_rule_ids(text)
+    is_marker = re.match(r"ip -\d route local (?!default)", text)  # it only notes what meshnet has set
+    if is_record or is_marker:
+        assert not has_changed, cell
+        return wrong_answers(cell, answers, all_say(True), DAMAGED_RECORD if is_record else "")
+    expected = all_say(False)
+    if not judged.has_record and answers["diff"].follows and not meshnet.diff(netns=judged.pod.name).differences:
+        expected |= dict.fromkeys(WITHOUT_FILE, True)  # what is left is exactly what another spec would write
+    return wrong_answers(cell, answers, expected)
 
 
-@pytest.mark.law(8)
-@pytest.mark.parametrize("seed", SEEDS)
+SAMPLED_DELETIONS = {
+    "default": "record=1|rule pref.*fwmark",
+    "long": "nat.out.exclude.cidrs",
+    "0.8.0": "^iptables.*-A PREROUTING.*nat.in.entry",
+}
+
+
+@pytest.mark.timeout(3000)
 @pytest.mark.parametrize(
-    ("writer", "change"),
+    ("kind", "pattern"), [*SAMPLED_DELETIONS.items(), *(in_sample(kind, "", is_sampled=False) for kind in KINDS)]
+)
+def test_each_rule_and_route_is_deleted(judged, pattern):
+    before = judged.where_connections_go()
+    deletions = [one for one in (*rule_deletions(judged), *route_deletions(judged)) if re.search(pattern, one[0])]
+    assert deletions
+    wrong = {}
+    for text, delete, restore in deletions:
+        sh(judged.namespace, delete)
+        wrong |= judge_deletion(judged, text, judged.where_connections_go() != before)
+        sh(judged.namespace, restore)
+    assert not wrong
+
+
+def add_other_rule(judged, script, family):
+    same = "iptables-legacy" if judged.backend == "iptables-legacy" else "iptables-nft"
+    other = "iptables-nft" if same == "iptables-legacy" else "iptables-legacy"
+    same, other = (name.replace("iptables", "ip6tables") if family == 6 else name for name in (same, other))
+    own_chain = f"{same} -t nat -I {'ISTIO_OUTPUT' if judged.kind == 'istio' else 'MESHNET_OUT'}"
+    if judged.backend == "nftables":
+        own_chain = f"nft insert rule inet meshnet nat_out meta nfproto ipv{family}"
+        script = script.replace(IDLE, "{own_chain} counter")
+        script = script.replace("{own_chain} -p tcp --dport 443 -j RETURN", "{own_chain} tcp dport 443 return")
+    words = {"same": same, "other": other, "own_chain": own_chain, "ip": f"ip -{family}", "client": CLIENT[family]}
+    words |= {"nft": "ip", "server": REMOTE[4]} if family == 4 else {"nft": "ip6", "server": f"[{REMOTE[6]}]"}
+    sh(judged.namespace, script.format(**words, excluded=EXCLUDED[family == 6]))
+
+
+SAMPLED_RULES = {
+    ("default", "appended redirect"),
+    ("default", "mark cleared"),
+    ("0.9.0", "policy rule for main"),
+    ("istio", "notrack"),
+    ("redirect", "dnat in the other iptables"),
+    ("istio", "idle rule"),
+    ("redirect", "firewall"),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "family"),
     [
-        pytest.param(writer, change, marks=[] if change == in_ci else [pytest.mark.long])
-        for writer, in_ci in (("apply", "none"), ("init", "rule"), ("cni", "fact"))
-        for change in CHANGES
+        in_sample(kind, name, 4 if (row + column) % 2 == 0 else 6, is_sampled=(kind, name) in SAMPLED_RULES)
+        for row, kind in enumerate(KINDS)
+        for column, name in enumerate(OTHER_RULES)
     ],
 )
-def test_all_commands_agree_with_real_packets(pod, tmp_path, writer, change, seed):
-    rng = random.Random(f"{SEED}/{writer}/{change}/{seed}")
-    release = "today" if writer == "apply" else rng.choice(["today", "today", "0.8.0", "0.7.0"])
-    drawn = DrawnPod(pod, tmp_path, writer, rng.choice(list(INIT_BACKENDS)), release)
-    for family in (4, 6):
-        links.add_address(pod.client, "lo", REMOTE[family])
-    drawn.write(rng)
-    before = where_connections_land(pod)
-    assert before[4, 8080] == before[6, 8080] == 15006
-    rng.choice(CHANGES[change])(rng, drawn)
-    follows = where_connections_land(pod) == before
-    answers = drawn.answers()
-    assert answers == dict.fromkeys(answers, follows), drawn
+def test_another_program_adds_a_rule(judged, name, family):
+    pattern, script = OTHER_RULES[name]
+    before = judged.where_connections_go()
+    add_other_rule(judged, script, family)
+    after = judged.where_connections_go()
+    follows = after == before
+    changes = {
+        connection: (before[connection], goes) for connection, goes in after.items() if goes != before[connection]
+    }
+    cell = f"{judged.kind}: {name}, IPv{family} {changes}"
+    assert not wrong_answers(cell, judged.answers(), all_say(follows), "" if follows else pattern)
+
+
+@pytest.mark.parametrize(
+    "kind", [in_sample(kind, is_sampled=kind == "redirect") for kind in KINDS if BACKENDS[kind] != "nftables"]
+)
+def test_the_rules_move_to_the_other_iptables(judged):
+    """Only IPv6 moves, so that the pod has rules in both."""
+    before = judged.where_connections_go()
+    old, new = ("nft", "legacy") if judged.backend == "iptables-nft" else ("legacy", "nft")
+    sh(judged.namespace, f"ip6tables-{old}-save | ip6tables-{new}-restore")
+    sh(judged.namespace, f"ip6tables-{old}-save | grep -E '^([*]|COMMIT)' | ip6tables-{old}-restore")
+    assert judged.where_connections_go() == before
+    assert not wrong_answers(f"{judged.kind}: moved", judged.answers(), all_say(True))
