@@ -162,7 +162,8 @@ class JudgedPod:
             yield f"excluded inbound {family}", (self.pod.client, family, (POD[family], 15020), {})
             yield f"outbound {family}", (self.namespace, family, (CLIENT[family], 443), {})
             yield f"excluded outbound {family}", (self.namespace, family, (ELSEWHERE[family], 443), {})
-            yield f"proxy to server {family}", (self.namespace, family, (CLIENT[family], 443), {"uid": PROXY_UID})
+            for server in (CLIENT[family], ELSEWHERE[family]):
+                yield f"proxy to {server}", (self.namespace, family, (server, 443), {"uid": PROXY_UID})
             if self.spec.inbound.original_source:
                 options = {"uid": PROXY_UID, "source": REMOTE[family], "mark": self.spec.marks.inbound}
                 yield f"proxy to application {family}", (self.namespace, family, (POD[family], 80), options)
