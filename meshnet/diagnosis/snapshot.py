@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from meshnet.core.model.cidr import Cidr, Family
+from meshnet.core.model.observed.connect_hooks import ConnectHooks
 from meshnet.core.model.observed.health import MissingSender, ProxyHealth
 from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import LookupBypass
@@ -112,6 +113,7 @@ class Snapshot:
     attached: tuple[Attached, ...] = ()
     pod_state: PodState | None = None
     namespace_option: str = ""  # selects the namespace in a command of meshnet, such as " --netns pod"
+    connect_hooks: ConnectHooks = field(default_factory=ConnectHooks)
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

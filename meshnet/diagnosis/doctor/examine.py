@@ -27,6 +27,7 @@ from meshnet.diagnosis.doctor.checks.passed_rules import check_passed_rules
 from meshnet.diagnosis.doctor.checks.pod_state import with_pod_state
 from meshnet.diagnosis.doctor.checks.seal import check_seal
 from meshnet.diagnosis.doctor.checks.server_first import check_server_first
+from meshnet.diagnosis.doctor.checks.socket_balancer import check_socket_balancer
 from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
 from meshnet.diagnosis.doctor.checks.stale_cgroup import check_cgroups
 from meshnet.diagnosis.doctor.checks.two_backends import check_backends
@@ -135,6 +136,7 @@ def _family_findings(verdict: FindingCollector, other: FindingCollector) -> list
     own += check_low_ports(system, verdict.answers)
     if not system.snapshot.symptom:
         own += check_spoof_guards(system)
+        own += check_socket_balancer(system, verdict.answers)
     own += check_fake_ranges(system, verdict.answers)
     if not any(finding.severity == "error" for finding in of_kind(tunnels, Finding)):
         own += look_further(verdict)

@@ -27,8 +27,9 @@ Basis = Literal["observed", "predicted"]
 
 SEVERITIES = ("error", "unknown", "warning", "note")
 SEAL_STOPPED = "seal-stopped"
-ALWAYS_SHOWN = (SEAL_STOPPED, "lost-reply")
-"""The notes that need no ``-v``, because they are about real packets, or about lost replies on the map."""
+SOCKET_BALANCER = "socket-balancer"
+ALWAYS_SHOWN = (SEAL_STOPPED, "lost-reply", SOCKET_BALANCER)
+"""The notes that need no ``-v``, because they are about real packets, or qualify the map."""
 
 NO_SOURCE_NAT = "no-source-nat"
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from meshnet.core.kernel import debug
+from meshnet.core.kernel.connect_hooks import read_connect_hooks
 from meshnet.core.kernel.links import read_sysctl
 from meshnet.core.kernel.netlink.neighbours import silent_neighbours
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
@@ -14,6 +15,7 @@ from meshnet.core.kernel.tun import find_tun_owners
 from meshnet.core.model.cidr import LOOPBACK, Family
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import HostSpec
+from meshnet.core.model.observed.connect_hooks import ConnectHooks
 from meshnet.core.model.observed.health import MAX_MISSING_SENDERS, MissingSender, ProxyHealth
 from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import MAX_BYPASSES, LookupBypass
@@ -97,6 +99,7 @@ class Observation:
     silent_neighbours: tuple[Neighbour, ...] = ()
     attached: tuple[AttachedObservation, ...] = ()
     pod_state: PodState | None = None
+    connect_hooks: ConnectHooks = field(default_factory=ConnectHooks)
 
 
 def observe_namespace(
@@ -144,6 +147,7 @@ def observe_namespace(
         first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
         tun_devices=_tun_devices(dumps, programs),
+        connect_hooks=read_connect_hooks(namespace, [process.pid for process in processes]),
         silent_neighbours=read_silent_neighbours(
             namespace, {attempt.family for attempt in programs.traffic if attempt.has_failed}
         ),
@@ -236,6 +240,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
         traffic=programs.traffic,
         lost_rules=observation.lost_rules,
         pod_state=observation.pod_state,
+        connect_hooks=observation.connect_hooks,
         namespace_option=NAMESPACE_OPTIONS[ref.kind].format(shlex.quote(ref.text)),
         container_host=observation.container_host,
         wireguard=observation.wireguard,

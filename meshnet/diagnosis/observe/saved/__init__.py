@@ -21,6 +21,7 @@ It is one JSON object with these keys:
   ports, listeners and the name servers that Docker asks for it, and where docker-proxy and tunnel clients connect to.
 - ``lost_rules``: The ids of rules that the stored specs need, but the namespace lacks.
 - ``pod_state``: For a pod that meshnet has set up: its spec, whether it follows that spec, and why not.
+- ``connect_hooks``: The Services whose address an eBPF program replaces, each with the backend that it chose.
 - ``recording``: With ``--from``, ``--to`` and ``--watch`` or ``--try``: the question, and the headers, classes of
   messages, traced rules and sockets of its attempts and of the local connections that may relay them. It also has the
   reasons that meshnet's proxies gave for those, which may name a domain. Doctor shows their timeline unless you ask

@@ -77,6 +77,7 @@ def _upgrade(document: dict[str, object], version: int) -> None:
     document.setdefault("wireguard", [])
     document.setdefault("seal_drops", [])
     document.setdefault("stored_listeners", [])
+    document.setdefault("connect_hooks", {"rewrites": [], "is_untested": False})
     document.setdefault("container_host", {"containers": [], "relays": []})
     _fill_in([document], tun_devices=[], silent_neighbours=[], attached=[], pod_state=None)
     _fill_in([document["pod_state"]], culprit="", unknown="", record_problem="")

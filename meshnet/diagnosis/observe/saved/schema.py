@@ -16,6 +16,7 @@ from meshnet.core.model.cidr import ADDRESS_BITS
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.names import SEAL_DROPS, is_mac
 from meshnet.core.model.observed import health, passed_rules, recording
+from meshnet.core.model.observed.connect_hooks import MAX_REWRITES, ConnectHooks, Rewrite
 from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import MAX_BYPASSES, LookupBypass
 from meshnet.core.model.observed.network import Address, IpSet, Link, NetworkConfig, SetMember
@@ -402,6 +403,7 @@ POD_STATE = record(
     unknown=MESSAGE,
     record_problem=MESSAGE,
 )
+REWRITE = record(Rewrite, family=FAMILY, service=ADDRESS, service_port=U16, backend=ADDRESS, backend_port=U16)
 OBSERVATION = record(
     Observation,
     namespace=("ref", NAMESPACE),
@@ -426,4 +428,5 @@ OBSERVATION = record(
     silent_neighbours=NEIGHBOURS,
     attached=many(ATTACHED, MAX_ATTACHED),
     pod_state=optional(POD_STATE),
+    connect_hooks=record(ConnectHooks, rewrites=many(REWRITE, MAX_REWRITES), is_untested=FLAG),
 )
