@@ -81,7 +81,7 @@ def application(pod, family, replaced, knows_service):
         ("", REMOTE, True, "warning"),
         (SERVICES_ONLY, REMOTE, False, "note"),
         (SERVICES_ONLY, ELSEWHERE, True, None),
-        ("outbound: {mode: 'off'}", REMOTE, True, None),
+        ("outbound: {mode: none}", REMOTE, True, None),
     ],
     ids=["bypass", "still proxied", "untested", "spares the pod", "only inbound"],
 )
