@@ -296,7 +296,13 @@ def _outbound_chains(settings: Settings, port: int, *, on_loopback: bool) -> Ite
         filters = [tcp_proxy_filter(stat_prefix="outbound", cluster="PassthroughCluster")]
         return {"name": name, "filters": filters} | ({"filter_chain_match": match} if match else {})
 
-    yield forwarding_chain("outbound")
+    def server_chains(name: str, **match: object) -> Iterator[Config]:
+        yield forwarding_chain(name, **match)
+        if settings.outbound_original_source and 6 in settings.families:
+            # A link-local source can't be routed, so the connection would hang.
+            yield _closing_chain(f"{name}-link-local", **match, source_prefix_ranges=cidr_ranges([LINK_LOCAL[6]]))
+
+    yield from server_chains("outbound")
     is_host = bool(settings.host_listeners)
     if is_host:
         yield forwarding_chain("localhost", prefix_ranges=cidr_ranges(LOCALHOST), source_type="SAME_IP_OR_LOOPBACK")
@@ -309,7 +315,7 @@ def _outbound_chains(settings: Settings, port: int, *, on_loopback: bool) -> Ite
         return
     else:
         yield _closing_chain("direct", destination_port=port, source_type="SAME_IP_OR_LOOPBACK")
-    yield forwarding_chain("outbound-same-port", destination_port=port)
+    yield from server_chains("outbound-same-port", destination_port=port)
 
 
 def _closing_chain(name: str, **match: object) -> Config:

@@ -58,7 +58,7 @@ def upstream_params(
 ) -> UpstreamParams:
     """Return the upstream destination, source address and mark for a connection from ``client`` to ``destination``."""
     if direction == "outbound":
-        if settings.outbound_original_source and not is_local(client.host):
+        if keeps_forwarded_address(settings, client):
             # Towards this host, the client's port would lead to the socket that the proxy has just accepted.
             keeps_port = settings.outbound_original_port and not is_local(destination.host)
             source = client if keeps_port else client._replace(port=0)
@@ -80,6 +80,11 @@ def upstream_params(
     # The client's address is either not wanted or not usable (link-local, or IPv6 behind an IPv4 load balancer).
     # Connect from the passthrough address instead, which is 127.0.0.6 or ::6 by default.
     return UpstreamParams(direction, target, source=Endpoint(settings.passthrough_address(destination.family), port=0))
+
+
+def keeps_forwarded_address(settings: Settings, client: Endpoint) -> bool:
+    """Return whether to send outbound traffic from the client's address. An IPv6 link-local one can't be routed."""
+    return settings.outbound_original_source and not client.is_ipv6_link_local and not is_local(client.host)
 
 
 def _keeps_client_address(settings: Settings, client: Endpoint, target: Endpoint) -> bool:

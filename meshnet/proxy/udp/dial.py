@@ -23,10 +23,9 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from meshnet.proxy.listener import LOOPBACK, set_transparent
-from meshnet.proxy.local_addresses import is_local
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
 from meshnet.proxy.settings import Settings
-from meshnet.proxy.tcp.dial import MAX_BIND_ATTEMPTS, SOURCE_PORTS
+from meshnet.proxy.tcp.dial import MAX_BIND_ATTEMPTS, SOURCE_PORTS, keeps_forwarded_address
 from meshnet.proxy.udp.flows import Flow, Send
 from meshnet.proxy.udp.sockets import create_socket
 
@@ -50,7 +49,7 @@ class Path(NamedTuple):
 def choose_path(settings: Settings, flow: Flow) -> Path:
     client, target = flow.client, flow.destination
     if flow.direction == "outbound":
-        if settings.outbound_original_source and not is_local(client.host):
+        if keeps_forwarded_address(settings, client):
             return Path(client._replace(port=0), target, is_transparent=True)
         return Path(Endpoint("", 0), target)
     to_loopback = settings.connect_to == "loopback" and any(ports.covers(target.port) for ports in settings.udp_ports)

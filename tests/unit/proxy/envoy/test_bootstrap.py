@@ -62,6 +62,14 @@ def test_passthrough_address_is_bound_without_original_source() -> None:
     assert [item["source_address"]["address"] for item in bind_configs] == ["127.0.0.6", "::6"]
 
 
+@pytest.mark.parametrize("keeps_source", [True, False])
+def test_outbound_link_local_client_is_closed_only_with_original_source(keeps_source):
+    config = build_bootstrap(EnvoyOptions(Settings(outbound_original_source=keeps_source)))
+    chains = listeners(config)["virtualOutbound"]["filter_chains"]
+    closed = [chain["filter_chain_match"] for chain in chains if not chain["filters"]]
+    assert ({"source_prefix_ranges": [{"address_prefix": "fe80::", "prefix_len": 10}]} in closed) == keeps_source
+
+
 def test_each_listening_port_and_family_has_an_address() -> None:
     options = EnvoyOptions(Settings(inbound_mode="redirect", inbound_ports=PortRange(15006, 15008)))
     inbound = listeners(build_bootstrap(options))["virtualInbound"]

@@ -13,6 +13,8 @@ from meshnet.proxy.ledger import Ledger
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
 from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp.dial import MAX_BIND_ATTEMPTS, SOURCE_PORTS, DirectConnector, UpstreamParams, upstream_params
+from meshnet.proxy.udp.dial import choose_path
+from meshnet.proxy.udp.flows import Flow
 from tests.unit.proxy.pairs import connection_from
 
 if TYPE_CHECKING:
@@ -42,6 +44,17 @@ def test_upstream_params_for_each_mode() -> None:
     assert upstream_params(loopback, "inbound", CLIENT6, POD6) == UpstreamParams("inbound", Endpoint("::1", 80), mark=6)
     params = upstream_params(replace(loopback, original_source=True), "inbound", CLIENT, POD)
     assert (params.destination, params.source) == (Endpoint("127.0.0.1", 80), CLIENT), "the client's port is preserved"
+
+
+@pytest.mark.parametrize(("host", "is_kept"), [("2001:db8::20", True), ("fe80::20", False), ("169.254.7.1", True)])
+def test_gateway_keeps_only_a_client_address_that_can_be_routed(monkeypatch, host, is_kept):
+    monkeypatch.setattr("meshnet.proxy.tcp.dial.is_local", lambda _host: False)
+    settings = Settings(outbound_original_source=True)
+    client = Endpoint(host, 4000)
+    server = POD6 if client.family == 6 else POD
+    flow = Flow("outbound", None, client, server, client, server, started=0, last_used=0)
+    assert upstream_params(settings, "outbound", client, server).source == (Endpoint(host, 0) if is_kept else None)
+    assert choose_path(settings, flow).source.host == (host if is_kept else "")
 
 
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
