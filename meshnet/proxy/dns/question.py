@@ -31,6 +31,7 @@ from meshnet.proxy.dns.failures import LookupFailed, NotCarried, UpstreamDown, i
 from meshnet.proxy.dns.host_files import LOOPBACK, host_files, is_localhost
 from meshnet.proxy.dns.lookup import NameAddresses, read_addresses
 from meshnet.proxy.dns.parents import is_denied_by_name, parents_of, with_parents
+from meshnet.proxy.dns.real_answers import MAX_REAL_ADDRESSES
 from meshnet.proxy.dns.resolver import MAX_WAITING_PER_CLIENT, TIMEOUT_SECONDS, Done, Result
 from meshnet.proxy.dns.responder import FAMILY_OF_TYPE, SHORT_TTL_SECONDS, Responder
 from meshnet.proxy.dns.through_upstream import RETRY_SECONDS, ResolverRoute, Upstream, is_outside_dns
@@ -264,7 +265,8 @@ class Question(Responder):
 
     def _pass_on_if_direct(self, result: Result) -> None:
         addresses = () if isinstance(result, LookupFailed) else wire.record_addresses(result.message, result.answers)
-        if all(leaves_to_kernel(self.asker.group, locate(address)) for address in addresses):
+        can_check = len(addresses) <= MAX_REAL_ADDRESSES
+        if can_check and all(leaves_to_kernel(self.asker.group, locate(address)) for address in addresses):
             self._pass_on_direct(result)
         else:
             self._relay_instead(result)

@@ -29,6 +29,8 @@ from meshnet.proxy.wire.dns_records import Reply
 
 ALIAS_BYTES = 4 << 20
 MAX_RECENT = 4096
+MAX_REAL_ADDRESSES = 256
+"""A name with more is relayed. A reply can hold 4,000, and all clients wait while the kernel is asked about each."""
 
 FindGroup = Callable[[int, str], SenderGroup | None]
 """Returns the group for a port of the proxy and a client's address."""
@@ -61,8 +63,12 @@ class RealAnswers:
         current = self._find_group(asker.group.port, asker.client)  # the rules can change during a lookup
         if current is None:
             return None
+        hosts = dict.fromkeys(reply.addresses())
+        if len(hosts) > MAX_REAL_ADDRESSES:
+            self._log.warn("admission", f"{name} is relayed, because it has more than {MAX_REAL_ADDRESSES} addresses")
+            return None
         elements: list[Element] = []
-        for address in map(locate, dict.fromkeys(reply.addresses())):
+        for address in map(locate, hosts):
             decision = decide_answer(current, name, address)
             if decision.verdict is Verdict.RELAY:
                 return None

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import random
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import dns.message
 import dns.rcode
@@ -12,15 +12,17 @@ import pytest
 
 from meshnet.core.model.captures import Destinations
 from meshnet.core.model.errors import NotAllowed
-from meshnet.core.model.name_policy import FAMILIES, DomainUnion, NameRule, SenderGroup
+from meshnet.core.model.name_policy import FAMILIES, DomainUnion, NameDecision, NameRule, SenderGroup, Treatment
 from meshnet.core.model.packed_domains import PackedDomains
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.parents import Parents
+from meshnet.proxy.dns.real_answers import MAX_REAL_ADDRESSES, RealAnswers
 from meshnet.proxy.dns.site import Site
 from meshnet.proxy.dns.synthetic_addresses import NameTable, is_synthetic
 from meshnet.proxy.dns.through_upstream import Upstream
+from meshnet.proxy.local_addresses import as_remote
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.wire.dns_records import Reply
 from meshnet.proxy.wire.dns_rewrite import rewrite
@@ -82,9 +84,9 @@ class Proxy(Site):
     def refusal(self, *_):
         return None if self.group.is_sandbox else lambda _: None
 
-    async def ask(self, name, kind="A", **options):
+    async def ask(self, name, kind="A", transport="udp", **options):
         query, reply = dns.message.make_query(name, kind, **options), asyncio.Future()
-        self.answerer.answer(Asker(self.group, "192.0.2.99", None, "udp"), 1, query.to_wire(), reply.set_result)
+        self.answerer.answer(Asker(self.group, "192.0.2.99", None, transport), 1, query.to_wire(), reply.set_result)
         return dns.message.from_wire(await reply)
 
 
@@ -316,3 +318,26 @@ async def test_a_name_gets_an_address_while_its_upstream_is_outside_the_vpn(prox
         monkeypatch.setattr(Upstream, "connect", AsyncMock(side_effect=NotAllowed("only through wg0")))
         assert summary(await site.ask("www.shop.test")) == "synthetic"
         assert (await site.ask("www.shop.test", "MX")).rcode() == dns.rcode.SERVFAIL
+
+
+@pytest.mark.parametrize("admits", [False, True])
+@pytest.mark.parametrize("count", [MAX_REAL_ADDRESSES, MAX_REAL_ADDRESSES + 1])
+@in_loop
+async def test_name_with_too_many_addresses_is_relayed_without_asking_for_their_routes(monkeypatch, admits, count):
+    locate = Mock(side_effect=as_remote)
+    monkeypatch.setattr("meshnet.proxy.dns.question.locate", locate)
+    monkeypatch.setattr("meshnet.proxy.dns.real_answers.locate", locate)
+    monkeypatch.setattr(SenderGroup, "admits", admits)
+    monkeypatch.setattr("meshnet.proxy.dns.question.decide_query", lambda *_: NameDecision(Treatment.FORWARD_IF_DIRECT))
+    async with NameServer([f"many.test. 300 A 198.51.{100 + n // 256}.{n % 256}" for n in range(count)]) as server:
+        use_host_files(monkeypatch, server.endpoint)
+        site = Proxy(SenderGroup(1, False, (rule("direct", "many.test"),)), None)
+        site.real_answers = RealAnswers(Mock(admit=lambda *_: []), Mock())
+        site.real_answers.follow([site.group], lambda *_: site.group)
+        reply = await site.ask("many.test", transport="tcp")
+    if count > MAX_REAL_ADDRESSES:
+        assert records(reply.answer) == ["many.test. A synthetic"]
+        assert locate.call_count == 0
+    else:
+        assert locate.call_count == count
+        assert len(records(reply.answer)) == count
