@@ -174,7 +174,7 @@ def _inbound_warnings(inbound: Inbound, options: EnvoyOptions) -> Iterator[str]:
         or any(not http_ports.issuperset(range(ports.first, ports.last + 1)) for ports in inbound.ports)
     ):
         yield (
-            "inbound.clientAddress has no effect on intercepted ports without --http: Envoy reads no headers there; "
+            "inbound.clientAddress has no effect on ports not declared as HTTP: Envoy reads no headers there; "
             "list the HTTP ports in inbound.ports and pass each to --http or --http2, or use proxy-protocol"
         )
     if inbound.client_address == "proxy-protocol":
