@@ -285,7 +285,7 @@ class _Chooser:
     def _excuse(self, kind: LegKind, flow: Flow) -> Excuse:
         """Let a firewall drop what nothing in the pod is known to use."""
         if kind in (LegKind.APPLICATION_TO_SERVER, LegKind.PROXY_TO_SERVER):
-            if not self._spec.is_only_a_sidecar:
+            if not self._spec.is_only_a_sidecar or self._is_tried_by_real_user(flow):
                 return Excuse.ANY_FIREWALL
             is_in_use = flow.port in self._scene.called_ports or self._is_captured_query(flow)
         elif kind is LegKind.CLIENT_TO_PROXY:
@@ -295,6 +295,13 @@ class _Chooser:
         else:
             is_in_use = True
         return Excuse.NONE if is_in_use else Excuse.DEFAULT_DROP
+
+    def _is_tried_by_real_user(self, flow: Flow) -> bool:
+        """Return whether a flow's user is made up, and an application's user has the same direct leg, which decides."""
+        if flow.uid != self._defaults.unlisted_id:
+            return False
+        real_flows = (sender.sending(flow) for sender in self._senders() if sender.uid != flow.uid)
+        return any(self._predict(real).disposition == "direct" for real in real_flows)
 
     def _is_captured_query(self, flow: Flow) -> bool:
         return flow.transport == "udp" and flow.port == DNS_PORT and self._spec.dns.capture != "off"

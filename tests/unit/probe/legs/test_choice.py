@@ -56,12 +56,22 @@ def test_the_legs_of_a_plain_pod():
         ("proxy to its own pod: TCP port 8080", 15006, False, Excuse.NONE),
         ("application to proxy: TCP port 443", 15001, False, Excuse.NONE),
         ("proxy to server: TCP port 443", None, False, Excuse.DEFAULT_DROP),
-        ("application to server: UDP port 53", None, False, Excuse.DEFAULT_DROP),
+        ("application to server: UDP port 53", None, False, Excuse.ANY_FIREWALL),
         ("application to proxy: TCP port 443", 15001, False, Excuse.NONE),
         ("application to server: UDP port 53", None, False, Excuse.DEFAULT_DROP),
     ]
     assert [leg.has_local_server for leg in found] == [True, True, True, True, False, False, True, False]
     assert found[-1].flow.uid == WEB.uid and all(leg.exits == ("eth0",) and not leg.needs_route for leg in found)
+
+
+def test_a_firewall_may_stop_a_made_up_user_if_a_real_one_is_tried():
+    calling = scene(called_ports=(5432,))
+    for pod, excuses in [
+        (calling, {54321: Excuse.ANY_FIREWALL, WEB.uid: Excuse.NONE}),
+        (replace(calling, listeners=calling.proxy_sockets), {54321: Excuse.NONE}),
+    ]:
+        found = legs("outbound: {excludePorts: [5432]}", pod)
+        assert {leg.flow.uid: leg.excuse for leg in found if leg.flow.port == 5432} == excuses
 
 
 def test_where_the_proxy_connects_to():
