@@ -10,7 +10,15 @@ from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.probe.findings import Findings, ProbeResult
 from meshnet.probe.legs.leg import LegKind
 from meshnet.probe.outcome_kind import OutcomeKind
-from meshnet.probe.stage_results import Cause, ConnectionResult, Path, ProgramFault, ReachResult, Status
+from meshnet.probe.stage_results import (
+    Cause,
+    ConnectionResult,
+    Path,
+    ProgramFault,
+    ReachResult,
+    Status,
+    untested_destinations,
+)
 
 SYMPTOMS = {
     OutcomeKind.DIRECT: "traffic bypasses the proxy",
@@ -27,9 +35,8 @@ def first_line(result: Findings) -> str:
         return _describe_failure(result)
     if untested := _connections(result, Status.SKIPPED):
         return f"{_rules_claim(result)}, but port {untested[0].port} could not be tested: {untested[0].problem}"
-    for destination in result.destinations:
-        if destination.status is Status.SKIPPED:
-            return f"{_rules_claim(result)}, but {destination.destination} could not be tested: {destination.problem}"
+    if servers := untested_destinations(result.destinations):
+        return f"{_rules_claim(result)}, but {servers[0].destination} could not be tested: {servers[0].problem}"
     if result.connections:
         return "; ".join(_traffic_claims(result))
     if result.destinations:
@@ -140,7 +147,13 @@ def _without_remote_client(result: Findings) -> list[str]:
 
 
 def _reach_claim(result: Findings) -> str:
-    return f"the pod reaches {' and '.join(dict.fromkeys(entry.destination for entry in result.destinations))}"
+    partly = {entry.destination for entry in result.destinations if entry.status is Status.SKIPPED}
+    servers = []
+    for entry in result.destinations:
+        if entry.status is Status.PASSED:
+            family = "IPv6" if ":" in entry.address else "IPv4"
+            servers.append(f"{entry.destination} over {family}" if entry.destination in partly else entry.destination)
+    return f"the pod reaches {' and '.join(dict.fromkeys(servers))}"
 
 
 def _traffic_claim(connections: Sequence[ConnectionResult]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -152,3 +153,9 @@ class ReachResult:
         if not self.packet_bytes:
             return f"{line}; the server closed before a full packet could be tested"
         return f"{line}, and a packet with {self.packet_bytes} bytes of data got through"
+
+
+def untested_destinations(results: Sequence[ReachResult]) -> list[ReachResult]:
+    """Return the skipped results of the destinations that were reached in no address family."""
+    reached = {result.destination for result in results if result.status is Status.PASSED}
+    return [result for result in results if result.status is Status.SKIPPED and result.destination not in reached]

@@ -20,7 +20,7 @@ from meshnet.probe.legs.leg import Leg
 from meshnet.probe.legs.run import play_legs
 from meshnet.probe.legs.scene import owner_of
 from meshnet.probe.results import Verification
-from meshnet.probe.stage_results import ConnectionResult, ReachResult, Status, Step
+from meshnet.probe.stage_results import ConnectionResult, ReachResult, Status, Step, untested_destinations
 
 DECIDES_FIRST = (Status.FAILED, Status.PASSED, Status.SKIPPED)
 
@@ -43,7 +43,7 @@ def make_connections(target: Target, spec: Spec) -> Verification:
         attempts += connector.look_up()
     destinations = tuple(_reach(target, spec, connector)) if target.destinations else ()
     result = Verification(connections=tuple(connections), attempts=tuple(attempts), destinations=destinations)
-    decisive: list[ConnectionResult | ReachResult] = [*connections, *destinations]
+    decisive: list[ConnectionResult | ReachResult] = [*connections, *untested_destinations(destinations)]
     untested = [entry.problem for entry in decisive if entry.status is Status.SKIPPED]
     if untested and not result.has_failures():
         raise CannotRun(untested[0], result)
@@ -62,7 +62,7 @@ def _reach(target: Target, spec: Spec, connector: Connector) -> Iterator[ReachRe
         try:
             files = read_host_files(target.namespace.ref, pids, destination.name) if destination.name else None
         except OSError as error:
-            problem = f"the pod's resolv.conf or hosts file can't be read ({describe_error(error)})"
+            problem = f"the pod's resolv.conf, nsswitch.conf or hosts file can't be read ({describe_error(error)})"
             yield ReachResult(str(destination), Status.SKIPPED, Step.LOOKUP, problem=problem)
             continue
         with target.namespace.entered():

@@ -39,18 +39,28 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """The addresses of a name and their ``source``, or the ``problem``."""
+    """The addresses of a name and their ``source``, or the ``problem`` and perhaps its ``fix``."""
 
     addresses: tuple[str, ...] = ()
     source: str = ""
     problem: str = ""
+    fix: str = ""
 
 
 Ask = Callable[[str, str, Family], Reply]
 """Asks a resolver for a name's addresses in one family."""
 
 
-def read_host_files(ref: NamespaceRef, pids: Sequence[int], name: str) -> HostFiles:
+class PodFiles(HostFiles):
+    """How a pod resolves names."""
+
+    @property
+    def asks_resolvers(self) -> bool:
+        """Whether nsswitch.conf has a source that may use DNS. An unknown one, such as ``resolve``, may."""
+        return not self._modules <= {"files", "myhostname"}
+
+
+def read_host_files(ref: NamespaceRef, pids: Sequence[int], name: str) -> PodFiles:
     """Return a pod's settings for a name. The first of its processes that has a file supplies it. Raises OSError."""
 
     def read(file: str) -> str:
@@ -62,7 +72,7 @@ def read_host_files(ref: NamespaceRef, pids: Sequence[int], name: str) -> HostFi
         return next(_contents(places), "")
 
     hosts = [line for line in read("hosts").lower().splitlines() if name in line.split()]
-    return HostFiles(read("resolv.conf"), "\n".join(hosts[:MAX_HOSTS_LINES]), nsswitch="", own_name="")
+    return PodFiles(read("resolv.conf"), "\n".join(hosts[:MAX_HOSTS_LINES]), read("nsswitch.conf"), own_name="")
 
 
 def _contents(places: Sequence[tuple[str, str]]) -> Iterator[str]:
@@ -73,12 +83,15 @@ def _contents(places: Sequence[tuple[str, str]]) -> Iterator[str]:
             continue
 
 
-def resolve(destination: Destination, files: HostFiles, families: Collection[Family], ask: Ask) -> Lookup:
+def resolve(destination: Destination, files: PodFiles, families: Collection[Family], ask: Ask) -> Lookup:
     """Return a destination's addresses in the pod's families. Only ``ask`` does I/O."""
     name = destination.name
     assert name is not None
     if fixed := tuple(address for address in files.fixed_addresses(name) if parse_address(address)[0] in families):
         return Lookup(fixed, "/etc/hosts")
+    if not files.asks_resolvers:
+        problem = f"/etc/hosts has no address for {name}, and /etc/nsswitch.conf does not list dns"
+        return Lookup(problem=problem, fix="write `hosts: files dns` in the pod's /etc/nsswitch.conf")
     candidates = [name] if destination.host.endswith(".") else files.candidates(name)[:MAX_CANDIDATES]
     servers = [server.host for server in files.servers]
     deadline = time.monotonic() + LOOKUP_SECONDS
@@ -122,17 +135,20 @@ def _describe(reply: Reply) -> str:
 def ask_resolver(flow: Flow, name: str, family: Family) -> Reply:
     """Send a query with a flow's owner, to its destination. Call this in the pod."""
     query = dns_message.build_query(name, RECORD_TYPES[family], secrets.randbits(16))
+    progress = ""
     try:
         message = _ask_over_udp(flow, query) if flow.transport == "udp" else None
-        if message is None or int.from_bytes(message[2:4]) & dns_message.TRUNCATED:
+        if message and int.from_bytes(message[2:4]) & dns_message.TRUNCATED:
+            progress = "truncates its answer over UDP, and over TCP "
+        if message is None or progress:
             message = _ask_over_tcp(replace(flow, transport="tcp"), query)
         addresses = dns_message.answered_addresses(message)
     except TimeoutError:
-        return Reply()
+        return Reply(problem=f"{progress}does not answer")
     except OSError as error:
-        return Reply(problem=f"cannot be reached ({describe_error(error)})")
+        return Reply(problem=f"{progress}cannot be reached ({describe_error(error)})")
     except ValueError:
-        return Reply(problem="sends a malformed reply")
+        return Reply(problem=f"{progress}sends a malformed reply")
     in_family = tuple(address for address in addresses if parse_address(address)[0] == family)
     return Reply(message[3] & dns_message.RCODE_MASK, in_family)
 

@@ -18,6 +18,7 @@ import time
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from meshnet.core.compiler.meaning import predict
 from meshnet.core.kernel.header_capture import HeaderCapture
@@ -33,7 +34,7 @@ from meshnet.probe.connect import http2
 from meshnet.probe.connect.answers import BAD_REQUEST, Kind, Opening, client_hello, http_request, plain_line
 from meshnet.probe.connect.control import GREETING_SECONDS, connect, read_answer, send
 from meshnet.probe.connect.endpoints import Destination
-from meshnet.probe.connect.names import Lookup, Reply, ask_resolver, resolve
+from meshnet.probe.connect.names import Lookup, PodFiles, Reply, ask_resolver, resolve
 from meshnet.probe.connect.outbound_verdict import OutboundFacts
 from meshnet.probe.connect.reach_verdict import (
     Call,
@@ -50,7 +51,6 @@ from meshnet.probe.legs.scene import Identity, Scene
 from meshnet.probe.stage_results import ReachResult, Status, Step
 from meshnet.probe.traffic.client import open_with_mark
 from meshnet.probe.traffic.connections import reset_on_close
-from meshnet.proxy.dns.host_files import HostFiles
 
 WAIT_SECONDS = 5.0
 """For a handshake, an answer or an acknowledgement. The kernel repeats a lost packet at least twice in this time."""
@@ -61,6 +61,7 @@ PROXY_SECONDS = 10.0
 
 MAX_ADDRESSES = 3
 MAX_PACKET_BYTES = 9000
+SMALL_SEGMENT_BYTES = 536  # fits every path
 HTTP_PORT = 80
 BLOCKED = ("dropped", "rejected")
 
@@ -68,6 +69,13 @@ BLOCKED = ("dropped", "rejected")
 TCP_ESTABLISHED = 1
 TCP_CLOSE_WAIT = 8
 RECEIVED_OUT_OF_ORDER = slice(224, 228)  # tcpi_rcv_ooopack, since Linux 5.4
+
+
+class _Outcome(NamedTuple):
+    """``is_refused``: the application's own handshake is refused, so it can turn to another address at once."""
+
+    result: ReachResult
+    is_refused: bool = False
 
 
 @dataclass(frozen=True)
@@ -81,22 +89,24 @@ class Reacher:
     application: Identity
     cgroup: str | None = None
 
-    def reach(self, destination: Destination, files: HostFiles | None) -> list[ReachResult]:
+    def reach(self, destination: Destination, files: PodFiles | None) -> list[ReachResult]:
         """Return a result for each family that both ends have, or one for a failed lookup. A name needs ``files``."""
         lookup = self._look_up(destination, files) if files else Lookup((destination.host,))
         if lookup.problem:
-            return [ReachResult(str(destination), Status.FAILED, Step.LOOKUP, problem=lookup.problem)]
+            return [ReachResult(str(destination), Status.FAILED, Step.LOOKUP, problem=lookup.problem, fix=lookup.fix)]
         by_family: dict[Family, list[str]] = {}
         for address in lookup.addresses:
             by_family.setdefault(parse_address(address)[0], []).append(address)
-        results = [self._reach_any(destination, addresses) for addresses in by_family.values()]
-        return [replace(result, resolved_by=lookup.source) for result in results]
+        outcomes = [self._reach_any(destination, addresses) for addresses in by_family.values()]
+        return [replace(result, resolved_by=lookup.source) for result in _allow_fallback(outcomes)]
 
-    def _look_up(self, destination: Destination, files: HostFiles) -> Lookup:
+    def _look_up(self, destination: Destination, files: PodFiles) -> Lookup:
         families = self.scene.families_in_use or set(self.families)
         lookup = resolve(destination, files, families, partial(self._ask, self.application, files.transport))
         queries = (self._flow(self.application, files.transport, server.host, DNS_PORT) for server in files.servers)
-        if not lookup.problem or all(self._predict(query).disposition != "dns-proxy" for query in queries):
+        if not lookup.problem or lookup.fix:
+            return lookup
+        if all(self._predict(query).disposition != "dns-proxy" for query in queries):
             return lookup
         direct = resolve(destination, files, families, partial(self._ask, self.scene.proxy, files.transport))
         if direct.problem:
@@ -106,28 +116,29 @@ class Reacher:
     def _ask(self, sender: Identity, transport: Transport, server: str, name: str, family: Family) -> Reply:
         return ask_resolver(self._flow(sender, transport, server, DNS_PORT), name, family)
 
-    def _reach_any(self, destination: Destination, addresses: list[str]) -> ReachResult:
+    def _reach_any(self, destination: Destination, addresses: list[str]) -> _Outcome:
         """Turn to the next address as a client would. Behind a proxy it never does, because its handshake succeeds."""
         failures = []
         for address in addresses[:MAX_ADDRESSES]:
-            result = self._reach_address(destination, address)
-            if result.status is not Status.FAILED or result.is_intercepted:
-                return result
-            failures.append(result)
-        return failures[0]
+            outcome = self._reach_address(destination, address)
+            if outcome.result.status is not Status.FAILED or outcome.result.is_intercepted:
+                return outcome
+            failures.append(outcome)
+        return min(failures, key=lambda failure: failure.is_refused)
 
-    def _reach_address(self, destination: Destination, address: str) -> ReachResult:
+    def _reach_address(self, destination: Destination, address: str) -> _Outcome:
         flow = self._flow(self.application, "tcp", address, destination.port)
         predicted = self._predict(flow)
         result = ReachResult(str(destination), Status.FAILED, Step.NETWORK, address)
         if predicted.disposition in BLOCKED:
-            return replace(result, problem=f"the spec blocks this connection, with {predicted.reason}")
+            return _Outcome(replace(result, problem=f"the spec blocks this connection, with {predicted.reason}"))
         if predicted.disposition == "dns-proxy":
-            return replace(result, status=Status.SKIPPED, problem="the DNS proxy answers on this port")
+            return _Outcome(replace(result, status=Status.SKIPPED, problem="the DNS proxy answers on this port"))
         if predicted.disposition == "direct":
-            return _test_network(_Caller(destination, flow), "the application", result)[0]
+            result, direct = _test_network(_Caller(destination, flow), "the application", result)
+            return _Outcome(result, isinstance(direct.error, ConnectionRefusedError))
         control = _Caller(destination, self._flow(self.scene.proxy, "tcp", address, destination.port))
-        return self._test_both_ways(control, _Caller(destination, flow), replace(result, is_intercepted=True))
+        return _Outcome(self._test_both_ways(control, _Caller(destination, flow), replace(result, is_intercepted=True)))
 
     def _test_both_ways(self, control: _Caller, application: _Caller, result: ReachResult) -> ReachResult:
         result, direct = _test_network(control, "the proxy's user", result)
@@ -145,7 +156,10 @@ class Reacher:
         if not any(sock.port == port and control.flow.family in sock.families for sock in self.scene.proxy_sockets):
             fix = f"start the proxy, for IPv{control.flow.family}"
             return _with(result, Step.PROXY, Verdict(Status.FAILED, f"no proxy listens on port {port}", fix))
-        return _with(result, Step.PROXY, *self._test_proxy(control, application, direct))
+        verdict, relayed = self._test_proxy(control, application, direct)
+        if result.status is Status.SKIPPED and verdict.status is Status.PASSED and not relayed.is_served:
+            return result  # the proxy does no worse than a connection that proved nothing
+        return _with(result, Step.PROXY, verdict, relayed)
 
     def _test_proxy(self, control: _Caller, application: _Caller, direct: Call) -> tuple[Verdict, Call]:
         relays_anything = self.facts.relays_anything and control.flow.port not in self.facts.ports_with_routes
@@ -181,6 +195,16 @@ class Reacher:
         return predict(self.spec, flow) if flow.family in self.families else Prediction("direct", "families")
 
 
+def _allow_fallback(outcomes: list[_Outcome]) -> list[ReachResult]:
+    """Return each family's result. A server needn't listen in one family if its clients get through in the other."""
+    is_reached = any(result.status is Status.PASSED for result, _ in outcomes)
+    problem = "the connection is refused, so a client must use the other address family"
+    return [
+        replace(result, status=Status.SKIPPED, problem=problem) if is_reached and is_refused else result
+        for result, is_refused in outcomes
+    ]
+
+
 def _test_network(caller: _Caller, sender: str, result: ReachResult) -> tuple[ReachResult, Call]:
     direct = caller.explore()
     verdict = judge_network(direct, sender)
@@ -212,21 +236,35 @@ class _Caller:
         first = self.call(Opening.IF_NEEDED, WAIT_SECONDS)
         if first.answer.kind is Kind.HTTP2:  # such a server may speak first, but its clients never wait
             return replace(first, opening=Opening.HTTP2)
-        if first.error or first.is_unacknowledged or first.has_gap or first.answer.is_useful:
+        first = self._blame_size(first)
+        is_lost = first.is_unacknowledged and not first.answer.is_closed
+        if first.error or is_lost or first.has_gap or first.needs_small_packets or first.answer.is_useful:
             return first
-        handshake = self.call(Opening.TLS, SECOND_TRY_SECONDS)
-        return handshake if handshake.answer.is_tls or handshake.has_gap else first
+        handshake = self._blame_size(self.call(Opening.TLS, SECOND_TRY_SECONDS))
+        return handshake if handshake.answer.is_tls or handshake.has_gap or handshake.needs_small_packets else first
+
+    def _blame_size(self, call: Call) -> Call:
+        """See whether an answer is missing because its packets are too large. No gap shows if all of them are lost."""
+        if not call.is_stalled:
+            return call
+        small = self.call(call.opening, SECOND_TRY_SECONDS, segment_bytes=SMALL_SEGMENT_BYTES).answer
+        if len(small.data) <= len(call.answer.data):
+            return call
+        again = self.call(call.opening, WAIT_SECONDS)  # the server may only have been slow the first time
+        return replace(again, needs_small_packets=again.is_stalled)
 
     def repeat(self, direct: Call) -> Call:
         """Say what another call said. If that got no answer, don't wait until the server gives up on us."""
         is_silent = direct.answer.kind is Kind.SILENCE
         return self.call(direct.opening, SECOND_TRY_SECONDS if is_silent else PROXY_SECONDS)
 
-    def call(self, opening: Opening, seconds: float) -> Call:
+    def call(self, opening: Opening, seconds: float, segment_bytes: int = 0) -> Call:
         flow = self.flow
         symptom = Symptom(flow.family, "tcp", flow.destination, flow.port)
         with closing(HeaderCapture(symptom)) as capture, open_with_mark(flow) as sock:
             capture.select(is_narrow=True)
+            if segment_bytes:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
             sock.bind(("", 0))
             flow = value.replace(flow, source_port=sock.getsockname()[1])
             try:
@@ -271,7 +309,7 @@ class _Caller:
         send(sock, self._first_bytes(opening))
         answer = read_answer(sock, seconds)
         is_waiting = not answer.is_final
-        is_unacknowledged = is_waiting and _unacknowledged_bytes(sock) > 0
+        is_unacknowledged = (is_waiting or not answer.data) and _unacknowledged_bytes(sock) > 0
         has_gap = is_waiting and any(_tcp_info(sock)[RECEIVED_OUT_OF_ORDER])
         reset_on_close(sock, is_on=is_unacknowledged)  # many servers log a reset as an error
         return Call(opening, answer, is_unacknowledged=is_unacknowledged, has_gap=has_gap)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from meshnet.core.kernel.packet_headers import Segment
 from meshnet.core.model.errors import describe_error
 from meshnet.core.model.flow import Flow
-from meshnet.core.rules.packet import ACK, SYN
+from meshnet.core.rules.packet import ACK, RST, SYN
 from meshnet.probe.connect.answers import ACCESS_DENIED, Answer, Kind, Opening, StatusClass, is_worse
 from meshnet.probe.stage_results import Status
 from meshnet.proxy.wire.proxy_header import V1_SIGNATURE, V2_SIGNATURE
@@ -24,6 +24,7 @@ class Passage:
     ``is_intercepted``, ``has_left``: its own SYN was seen on lo, or on another interface.
     ``is_passed_on``: the server has accepted another connection, or got our request on one.
     ``may_be_passed_on``: another host has accepted a connection meanwhile, or the capture has lost packets.
+    ``is_cut_off``: our request was sent to the server, which then reset that connection.
     """
 
     is_intercepted: bool = False
@@ -31,6 +32,7 @@ class Passage:
     is_passed_on: bool = False
     may_be_passed_on: bool = False
     has_proxy_header: bool = False
+    is_cut_off: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,7 @@ class Call:
 
     ``is_unacknowledged``: some bytes that the client sent were never acknowledged.
     ``has_gap``: the client got later bytes of the answer, but is still waiting for earlier ones.
+    ``needs_small_packets``: the answer arrived only when the client asked for small segments.
     """
 
     opening: Opening = Opening.HTTP
@@ -47,6 +50,12 @@ class Call:
     is_unacknowledged: bool = False
     has_gap: bool = False
     passage: Passage = Passage()
+    needs_small_packets: bool = False
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the server has our request, and its answer is still awaited."""
+        return not (self.error or self.is_unacknowledged or self.has_gap or self.answer.is_final)
 
     @property
     def is_served(self) -> bool:
@@ -71,6 +80,8 @@ def follow(packets: Iterable[tuple[str, Segment]], flow: Flow, token: bytes, *, 
     own_interfaces = set()
     accepting_servers = set()
     payloads = []
+    asking_ports = set()
+    reset_ports = set()
     for interface, segment in packets:
         if segment.transport != "tcp":
             continue
@@ -81,12 +92,17 @@ def follow(packets: Iterable[tuple[str, Segment]], flow: Flow, token: bytes, *, 
             accepting_servers.add((segment.source, segment.source_port))
         elif interface != "lo" and (segment.destination, segment.port) == server:
             payloads.append(segment.payload)
+            if token in segment.payload:
+                asking_ports.add(segment.source_port)
+        elif interface != "lo" and (segment.source, segment.source_port) == server and segment.flag_bits & RST:
+            reset_ports.add(segment.port)
     return Passage(
         is_intercepted="lo" in own_interfaces,
         has_left=bool(own_interfaces - {"lo"}),
-        is_passed_on=server in accepting_servers or any(token in payload for payload in payloads),
+        is_passed_on=server in accepting_servers or bool(asking_ports),
         may_be_passed_on=bool(accepting_servers) or not is_complete,
         has_proxy_header=any(payload.startswith((V1_SIGNATURE, V2_SIGNATURE)) for payload in payloads),
+        is_cut_off=bool(asking_ports & reset_ports),
     )
 
 
@@ -96,10 +112,15 @@ def judge_network(direct: Call, sender: str) -> Verdict:
         return _failed(f"the SYN of {sender} gets no answer")
     if direct.error:
         return _failed(f"{sender} cannot connect ({describe_error(direct.error)})")
+    if direct.is_unacknowledged and direct.answer.is_closed:
+        # A firewall that resets all data looks like one, or like a server, that only dislikes our protocol.
+        return Verdict(Status.SKIPPED, f"{sender} can connect, but is cut off before its data is acknowledged")
     if direct.is_unacknowledged:
         return _failed(f"{sender} can connect, but its data is never acknowledged")
     if direct.has_gap:
         return _failed("a part of the server's answer never arrives, although a later part does")
+    if direct.needs_small_packets:
+        return _failed("the server's answer arrives in small packets, but not in those of the usual size", MTU_FIX)
     return PASSED
 
 
@@ -126,6 +147,9 @@ def judge_proxy(direct: Call, relayed: Call, *, relays_anything: bool) -> Verdic
     if is_elsewhere and not relays_anything and direct.answer.is_tls and answer.kind is Kind.CLOSED:
         # With mutual TLS, the direct answer is that of the server's own proxy.
         return Verdict(Status.SKIPPED, f"{contrast}, perhaps from the server's own proxy")
+    hangs_up = direct.answer.kind is Kind.DATA and direct.answer.is_closed
+    if hangs_up and passage.is_cut_off and answer.kind is Kind.CLOSED:
+        return PASSED  # the server hangs up on our request both times, and a proxy may drop what precedes a reset
     if _fares_worse(answer, direct.answer):
         return _failed(contrast)
     if passage.is_passed_on:

@@ -36,6 +36,10 @@ GETS_THROUGH = "ok: traffic gets through to port 80, and the application saw the
         ),
         ({"destinations": (REACHED,)}, "ok: the rules are right, and the pod reaches db:1"),
         (
+            {"destinations": (REACHED, replace(REACHED, address="fd00::5", status=Status.SKIPPED))},
+            "ok: the rules are right, and the pod reaches db:1 over IPv4",
+        ),
+        (
             {"destinations": (replace(REACHED, status=Status.SKIPPED, problem="why"),)},
             "ok: the rules are right, but db:1 could not be tested: why",
         ),

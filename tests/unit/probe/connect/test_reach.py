@@ -2,24 +2,25 @@
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from meshnet.core.kernel.netns import NamespaceRef
 from meshnet.core.model import value
-from meshnet.core.rules.packet import ACK, SYN
+from meshnet.core.rules.packet import ACK, RST, SYN
 from meshnet.probe.connect import names, reach
 from meshnet.probe.connect.answers import Answer, Opening
 from meshnet.probe.connect.endpoints import Destination
-from meshnet.probe.connect.names import Reply, resolve
+from meshnet.probe.connect.names import PodFiles, Reply, resolve
 from meshnet.probe.connect.outbound_verdict import OutboundFacts
 from meshnet.probe.connect.reach_verdict import Call, Passage, follow, judge_proxy
 from meshnet.probe.legs.scene import Identity
 from meshnet.probe.stage_results import Cause
-from meshnet.proxy.dns.host_files import HostFiles
 from tests.unit.probe.layouts import spec
 from tests.unit.probe.scenes import (
     CLOSED,
+    ETH0,
     FLOW,
     GREETING,
     INBOUND,
@@ -36,7 +37,7 @@ from tests.unit.probe.scenes import (
     segment,
 )
 
-FILES = HostFiles("nameserver 10.9.0.1\nnameserver 10.9.0.2\nsearch a.test b.test", "fd00::7 fixed", "", "")
+FILES = PodFiles("nameserver 10.9.0.1\nnameserver 10.9.0.2\nsearch a.test b.test", "fd00::7 fixed", "", "")
 OK = http(200)
 FOUND = Reply(0, ("10.5.0.1",))
 SEEN = Passage(is_intercepted=True, is_passed_on=True, may_be_passed_on=True)
@@ -66,6 +67,30 @@ def test_a_name_is_looked_up_as_libc_does():
 
         lookup = resolve(Destination(host, 80), FILES, families, ask)
         assert outcome in (lookup.problem or lookup.addresses) and len(asked) == queries, (lookup, asked)
+
+
+def test_nsswitch_can_turn_dns_off():
+    for line, host, is_found in [
+        ("hosts: files", "db", False),
+        ("hosts: files myhostname # dns", "db", False),
+        ("hosts: files", "fixed", True),
+        ("hosts: files dns", "db", True),
+        ("hosts: files resolve [!UNAVAIL=return]", "db", True),
+        ("passwd: files", "db", True),
+    ]:
+        lookup = resolve(Destination(host, 80), PodFiles("", "10.5.0.2 fixed", line, ""), {4}, lambda *_: FOUND)
+        assert lookup.addresses if is_found else "nsswitch.conf" in lookup.fix, line
+
+
+def test_a_truncated_answer_is_not_called_a_dead_resolver(monkeypatch):
+    monkeypatch.setattr(names, "_ask_over_udp", lambda *_: bytes([0, 0, 0x82, 0]))
+    for transport, error, problem in [
+        ("udp", TimeoutError(), "truncates its answer over UDP, and over TCP does not answer"),
+        ("udp", OSError(111, "refused"), "truncates its answer over UDP, and over TCP cannot be reached (refused)"),
+        ("tcp", TimeoutError(), "does not answer"),
+    ]:
+        monkeypatch.setattr(names, "_ask_over_tcp", Mock(side_effect=error))
+        assert names.ask_resolver(value.replace(FLOW, transport=transport), "db", 4).problem == problem
 
 
 def test_whose_files_count(monkeypatch):
@@ -101,6 +126,15 @@ def test_what_the_packets_show():
     ]:
         assert follow([packet], flow, b"token", is_complete=True) == Passage(**dict.fromkeys(field, True))
     assert follow([], flow, b"token", is_complete=False).may_be_passed_on
+    request = ("eth0", segment(proxy, server, payload=b"GET token"))
+    for interface, receiver, flags, is_cut_off in [
+        ("eth0", proxy, RST, True),
+        ("eth0", proxy, ACK, False),
+        ("eth0", (POD, 5002), RST, False),
+        ("lo", proxy, RST, False),
+    ]:
+        packets = [request, (interface, segment(server, receiver, flags))]
+        assert follow(packets, flow, b"token", is_complete=True).is_cut_off == is_cut_off
 
 
 def test_the_answer_through_the_proxy():
@@ -112,6 +146,10 @@ def test_the_answer_through_the_proxy():
         (CLOSED, CLOSED, SEEN, True, "passed"),
         (SILENCE, GREETING.plus(b""), SEEN, True, "passed"),
         (SILENCE, CLOSED, SEEN, True, "failed"),
+        (GREETING.plus(b""), CLOSED, replace(SEEN, is_cut_off=True), True, "passed"),
+        (GREETING.plus(b""), CLOSED, SEEN, True, "failed"),
+        (GREETING, CLOSED, replace(SEEN, is_cut_off=True), True, "failed"),
+        (OK.plus(b""), CLOSED, replace(SEEN, is_cut_off=True), True, "failed"),
         (http(404), http(403), ELSEWHERE, False, "failed|HTTP 403, but a direct connection gets HTTP 404"),
         (CLOSED, http(403), SEEN, False, "failed"),
         (CLOSED, http(502), KEPT, False, "failed"),
@@ -141,10 +179,11 @@ def test_the_answer_through_the_proxy():
 def try_to_reach(monkeypatch):
     """Each of ``direct`` and ``relayed`` is a call or an answer, or has one for each opening."""
 
-    def run(direct=OK, relayed=OK, *, text="", is_lost=False, dns=None, pod=None, **facts):
-        def call(caller, opening, _seconds):
+    def run(direct=OK, relayed=OK, *, text="", is_lost=False, small=None, dns=None, pod=None, **facts):
+        def call(caller, opening, _seconds, segment_bytes=0):
             is_direct = caller.flow.uid == 1337 or "excludePorts" in text
             outcome = direct if is_direct else relayed
+            outcome = small if segment_bytes and small else outcome
             opening = Opening.HTTP if opening is Opening.IF_NEEDED else opening
             outcome = outcome.get(opening, CLOSED) if isinstance(outcome, dict) else outcome
             if isinstance(outcome, Answer):
@@ -166,6 +205,8 @@ def test_a_failure_names_its_step(try_to_reach):
     lost = Call(error=TimeoutError())
     excluded = "outbound: {excludePorts: [443]}"
     captured = "dns: {capture: all}"
+    cut = Call(answer=CLOSED, is_unacknowledged=True)
+    partial = Answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
     line = {Opening.HTTP: http(502), Opening.LINE: GREETING}
     for arguments, step, expected in [
         ({}, "proxy", "passed"),
@@ -181,6 +222,15 @@ def test_a_failure_names_its_step(try_to_reach):
         ({"direct": Call(error=OSError(111, "refused")), "relayed": http(503)}, "network", "failed|(refused)"),
         ({"direct": Call(is_unacknowledged=True)}, "network", "failed|never acknowledged"),
         ({"direct": Call(has_gap=True)}, "network", "failed|never arrives"),
+        ({"direct": SILENCE, "relayed": SILENCE}, "proxy", "passed"),
+        ({"direct": SILENCE, "small": OK}, "network", "failed|small packets|MTU"),
+        ({"direct": partial, "small": partial.plus(b"ok")}, "network", "failed|small packets"),
+        ({"direct": {Opening.TLS: SILENCE}, "small": TLS}, "network", "failed|small packets"),
+        ({"direct": cut, "relayed": CLOSED}, "network", "skipped|cut off"),
+        ({"direct": cut, "text": excluded}, "network", "skipped|cut off"),
+        ({"direct": cut, "relayed": http(503)}, "proxy", "failed"),
+        ({"direct": cut}, "proxy", "passed"),
+        ({"direct": {Opening.HTTP: cut, Opening.TLS: TLS}, "relayed": TLS}, "proxy", "passed"),
         ({"is_lost": True}, "network", "failed|1448 bytes|MTU"),
         ({"direct": Call(passage=KEPT)}, "proxy", "failed|own connections|`sidecar`"),
         ({"pod": scene(proxy_sockets=(INBOUND,))}, "proxy", "failed|no proxy listens on port 15001"),
@@ -201,6 +251,33 @@ def test_a_failure_names_its_step(try_to_reach):
         result = try_to_reach(**arguments)
         assert result.step == step, (arguments, result)
         assert_verdict(result, expected)
+
+
+def test_a_server_that_was_slow_once_is_no_mtu_fault(monkeypatch):
+    monkeypatch.setattr(reach._Caller, "call", Mock(side_effect=[Call(), Call(answer=OK), Call(answer=OK)]))
+    assert reach._Caller(Destination("db", 80), FLOW).explore() == Call(answer=OK)
+
+
+def test_a_client_falls_back_only_if_its_own_handshake_is_refused(monkeypatch):
+    works, refused, lost = (
+        Call(answer=OK, passage=SEEN),
+        Call(error=ConnectionRefusedError()),
+        Call(error=TimeoutError()),
+    )
+    monkeypatch.setattr(reach._Caller, "send_full_packet", lambda _: (1448, False))
+    monkeypatch.setattr(reach, "route_to", lambda *_: SimpleNamespace(kind="unicast", device="eth0"))
+    dual = scene(attachments=(ETH0, replace(ETH0, family=6)))
+    files = PodFiles("", "10.5.0.1 db\nfd00::5 db", "", "")
+    for text, calls, statuses in [
+        ("outbound: {excludePorts: [443]}", {4: works, 6: refused}, ["passed", "skipped"]),
+        ("outbound: {excludePorts: [443]}", {4: refused, 6: works}, ["skipped", "passed"]),
+        ("outbound: {excludePorts: [443]}", {4: works, 6: lost}, ["passed", "failed"]),
+        ("outbound: {excludePorts: [443]}", {4: refused, 6: refused}, ["failed", "failed"]),
+        ("outbound: {excludeCidrs: [10.5.0.1]}", {4: works, 6: refused}, ["passed", "failed"]),
+    ]:
+        monkeypatch.setattr(reach._Caller, "call", lambda caller, *_, calls=calls: calls[caller.flow.family])
+        reacher = reach.Reacher(spec(text), (4, 6), dual, OutboundFacts(), Identity(1000, 1000))
+        assert [result.status for result in reacher.reach(Destination("db", 443), files)] == statuses, (text, calls)
 
 
 def test_a_line_claims_only_what_was_tested(try_to_reach):
