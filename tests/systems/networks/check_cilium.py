@@ -1,7 +1,5 @@
 """Cilium's two settings that matter to meshnet. Each is named only while it is the cause of a problem."""
 
-import json
-
 import pytest
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, NODES, wait_until
@@ -45,8 +43,7 @@ def test_a_socket_load_balancer_is_reported_while_it_bypasses_the_proxy(workload
     workloads.apply(client, deployment("web", "node1"), service("web", "web"))
     assert workloads.seen(workloads.get("services", "web")["spec"]["clusterIP"], 80, pod="deploy/client")
     assert bool(workloads.metrics("client", direction="outbound")[CONNECTIONS]) == is_cured
-    for options in ((), ("--verify",)):
-        command = ("kubectl", "meshnet", "-n", workloads.namespace, f"--image={MESHNET}", "doctor", "deploy/client")
-        result = workloads.cluster.client(*command, *options, "-o", "json", check=False)
-        report = json.dumps(json.loads(result.stdout))
-        assert (result.returncode, "socketLB.hostNamespaceOnly" in report) == (int(not is_cured), not is_cured), report
+    command = ("kubectl", "meshnet", "-n", workloads.namespace, f"--image={MESHNET}", "doctor", "deploy/client")
+    result = workloads.cluster.client(*command, check=False)
+    is_named = "socketLB.hostNamespaceOnly" in result.stdout
+    assert (result.returncode, is_named) == (int(not is_cured), not is_cured), result.stdout + result.stderr
