@@ -45,6 +45,7 @@ from meshnet.host.store_format import Stored, StoredSpec
 from meshnet.host.unfinished import has_draft, intended_store
 from meshnet.host.usable_part import usable_part
 from meshnet.host.user_files import STDIN_NAME, STREAMS, with_absolute_lists
+from meshnet.host.written_facts import with_written_facts
 
 if TYPE_CHECKING:
     from meshnet.host.open_connections import OpenConnections
@@ -294,10 +295,7 @@ class Update(Transaction):
 def active(session: Session) -> Update:
     """Return the stored specs as they are. ``changes()`` is then the drift, and ``apply()`` repairs it."""
     before = store.read_store(session.namespace)
-    if before.specs and not any(rule_id.is_clash for rule_id in before.rule_ids):
-        session.facts = replace(session.facts, has_clash_modules=False)  # they didn't load, or aren't needed
-    if before.specs:
-        session.facts = requirements.with_written_marks(session.facts, before.rule_ids)
+    session.facts = with_written_facts(session.facts, before)
     return Update(session, before, before.specs)
 
 

@@ -17,10 +17,10 @@ from meshnet.core.reconciler.read_record import Record, RecordError
 from meshnet.core.reconciler.record import pod_spec
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
-from meshnet.host import applied_specs
 from meshnet.host.store import read_store
 from meshnet.host.store_format import StoredSpec
 from meshnet.host.user_files import with_absolute_lists
+from meshnet.host.written_facts import with_written_facts
 from meshnet.judge.written import as_its_writer_read_it as as_its_writer_read_it
 from meshnet.judge.written import find_record
 
@@ -57,8 +57,9 @@ def find_specs(session: Session) -> KnownSpecs:
 def find_pod_spec(session: Session) -> tuple[Spec, SpecOrigin]:
     """Return the one spec of a pod, and its source. Raises UsageError if there is none, or the namespace is a host."""
     known = find_specs(session)
-    specs = applied_specs.active(session).specs if known.origin is SpecOrigin.STORE else known.specs
-    spec = pod_spec(specs)
+    if known.origin is SpecOrigin.STORE:
+        session.facts = with_written_facts(session.facts, read_store(session.namespace))
+    spec = pod_spec(known.specs)
     if spec is None:
         raise UsageError(f"{session.namespace_ref} has the specs of a host, and not that of a pod")
     return spec, known.origin

@@ -44,6 +44,7 @@ from meshnet.init.flags import build_spec, parse_settings, validate_choices
 from meshnet.kube.inject.containers import require_no_lookups
 
 IMAGE = f"meshnet:{__version__}"
+REPORT_KEYS = ("namespace", "name", "state", "details", "has_correct_rules")
 MAX_VARIABLE_BYTES = 130_000
 """Linux starts no program with a variable of more than 128 KiB."""
 
@@ -258,7 +259,8 @@ def repair(
         if metrics_file is not None:
             write_atomically(metrics_file, text)
             text = ""
-        output.print_result({"up": reports is not None, "pods": reports or ()}, output_format, text)
+        pods = [{key: getattr(report, key) for key in REPORT_KEYS} for report in reports or ()]
+        output.print_result({"up": reports is not None, "pods": pods}, output_format, text)
 
     if every:
         stop = _stop_event()

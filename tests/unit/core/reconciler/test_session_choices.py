@@ -63,7 +63,7 @@ def machine(monkeypatch):
     monkeypatch.setattr(detect, "inspect_iptables", inspect_iptables)
     monkeypatch.setattr(detect, "managed_tables", tuple)
     monkeypatch.setattr(host_facts, "with_host_facts", lambda facts, *_: replace(facts, uids=(("alice", 1000),)))
-    monkeypatch.setattr(node, "with_node_addresses", lambda facts, _: replace(facts, node=NODE))
+    monkeypatch.setattr(node, "with_node_addresses", lambda facts, *_: replace(facts, node=NODE))
     monkeypatch.setattr(requirements, "kernel_has_ipv6", lambda: True)
     monkeypatch.setattr(module, "gather_facts", lambda _: state.facts)
     monkeypatch.setattr(module, "linux_version", lambda: state.linux)

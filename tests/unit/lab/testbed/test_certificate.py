@@ -17,7 +17,7 @@ def test_only_inbound_chains_require_certificate() -> None:
     require_mutual_tls(bootstrap)
     inbound, outbound = bootstrap["static_resources"]["listeners"]
     sockets = [chain["transport_socket"]["typed_config"] for chain in inbound["filter_chains"]]
-    assert len(sockets) == 8
+    assert len(sockets) == 10
     assert all(socket["require_client_certificate"] for socket in sockets)
     assert "transport_socket" not in outbound["filter_chains"][0]
 
