@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from itertools import count, islice
 from typing import NamedTuple
 
-from meshnet.core.model.cidr import format_address
+from meshnet.core.model.cidr import LOOPBACK, format_address
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.plan import RoutingEntry
-from meshnet.core.model.routing import PolicyRule, Route
+from meshnet.core.model.routing import LOCAL_TABLE, PolicyRule, Route
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.model.value import replace
@@ -130,7 +130,16 @@ def _network(pod: Pod, spec: Spec, routing: Sequence[RoutingEntry]) -> NetworkCo
     network = with_loopback_addresses(network, [spec.passthrough.ipv6])
     return replace(
         network,
-        routes=(*network.routes, *(entry for entry in routing if isinstance(entry, Route))),
+        routes=(*network.routes, *_virtual_addresses(pod), *(entry for entry in routing if isinstance(entry, Route))),
         policy_rules=tuple(entry for entry in routing if isinstance(entry, PolicyRule)),
         sets=pod.sets,
     )
+
+
+def _virtual_addresses(pod: Pod) -> Iterator[Route]:
+    """Yield the routes of the addresses that the pod serves on ``lo``, as behind a load balancer."""
+    for family, state in pod.routing.items():
+        for route in state.routes:
+            is_on_lo = route.table == LOCAL_TABLE and route.kind == "local" and route.device == "lo"
+            if is_on_lo and not LOOPBACK[family].contains(family, route.destination.network):
+                yield route

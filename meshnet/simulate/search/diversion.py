@@ -9,23 +9,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.flow import Direction, Flow
 from meshnet.core.model.names import matches_interface
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
+from meshnet.core.rules.fields import RangeSet
 from meshnet.core.rules.packet import ESTABLISHED, TCP, UDP
 from meshnet.core.rules.ruleset import Rule
 from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.trace import Hop
 from meshnet.simulate.search.region import FIRST_PACKET_STATE, ConntrackState, Region
 from meshnet.simulate.search.same_packets import Exploration, Side, egress_interfaces
-from meshnet.simulate.search.space import NO_SOCKET
+from meshnet.simulate.search.space import NO_SOCKET, Dimension, MatchedValues
 from meshnet.simulate.walk import PacketResult, SimulatedNamespace
 
 MAX_PACKET_CLASSES = 20_000
 """A pod can write rules that double the number of classes with each line."""
 
 FIRST_CLIENT_PORT = 32768
+CLIENT_PORTS = RangeSet(((FIRST_CLIENT_PORT, 65535),))
 REPLY_STATE = ConntrackState(ESTABLISHED, is_reply=True)
 
 Sample = dict[str, Any]
@@ -84,6 +87,12 @@ class _Search(Exploration):
         del states_in_rules
         return [FIRST_PACKET_STATE, REPLY_STATE]
 
+    def _build_dimensions(self, rule_values: MatchedValues) -> dict[str, Dimension]:
+        """One port stands for all that the rules treat alike. Without this split, none might be a client's."""
+        rule_values.field_test("source_port", CLIENT_PORTS)
+        rule_values.field_test("port", CLIENT_PORTS)
+        return super()._build_dimensions(rule_values)
+
     def _initial_regions(self) -> list[Region]:
         """Return the kinds of packet to try. The last comes first."""
         return [region for region in self._regions() if all(region.values())][::-1]
@@ -93,6 +102,9 @@ class _Search(Exploration):
 
         def is_client(address: int) -> bool:
             return self._is_unicast(address) and not self._is_local(address)
+
+        def is_served_address(address: int) -> bool:
+            return self._is_local(address) and not LOOPBACK[self.family].contains(self.family, address)
 
         def is_proxy_mark(mark: int) -> bool:
             return mark == spec.marks.inbound_mark.number
@@ -109,7 +121,8 @@ class _Search(Exploration):
 
         first = {"state": FIRST_PACKET_STATE.__eq__, "connmark": _is_zero}
         if self.direction == "in":
-            yield self._region(**first, mark=_is_zero, source=is_client, destination=self._is_unicast)
+            yield self._region(**first, mark=_is_zero, source=is_client, destination=is_served_address)
+            yield self._region(**first, mark=_is_zero, source=is_client, destination=is_client)
             return
         destination = self._is_unicast if self._tries_own_pod else is_client
         yield self._region(**first, mark=is_socket_mark, source=self._is_local, destination=destination)
@@ -187,6 +200,8 @@ class _Search(Exploration):
             return ""  # the pod's NAT passes it on, as to a virtual machine
         expected_port = self._proxy_port(expected)
         actual_port = self._proxy_port(actual)
+        if actual_port is None and self._is_stray(sample):
+            return ""
         if expected_port is not None and actual_port is None:
             return "bypasses the proxy" if _arrives(actual) else "does not reach the proxy"
         if expected_port is not None:
@@ -207,6 +222,11 @@ class _Search(Exploration):
             has_lost_mark = self._connection_mark(expected) != self._connection_mark(actual)
             return "loses the mark that brings its replies back to the proxy" if has_lost_mark else ""
         return ""
+
+    def _is_stray(self, sample: Sample) -> bool:
+        """Return whether a packet arrives for another host. Only a spec with guests asks to intercept such packets."""
+        is_for_other_host = self.direction == "in" and not self._is_local(sample["destination"])
+        return is_for_other_host and not self._spec.interfaces.all_guests
 
     def _proxy_port(self, result: PacketResult) -> int | None:
         """Return the proxy's port to which TPROXY or NAT has sent a packet, or None."""

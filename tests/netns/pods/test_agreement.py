@@ -221,6 +221,52 @@ def test_another_program_adds_a_rule(judged, name, family):
     assert not wrong_answers(cell, judged.answers(), all_say(follows), "" if follows else pattern)
 
 
+@pytest.mark.parametrize("kind", ["default"])
+@pytest.mark.parametrize("family", [4, in_sample(6, is_sampled=False)])
+def test_a_policy_rule_takes_only_the_replies_away(judged, family):
+    before = judged.where_connections_go()
+    add_other_rule(judged, "{ip} rule add pref 50 iif lo ipproto tcp sport 80 lookup main", family)
+    assert judged.where_connections_go() == before | {f"proxy to application {family}": None}
+    assert not wrong_answers(f"{judged.kind}: replies, IPv{family}", judged.answers(), all_say(False))
+    assert "does not get back to the proxy" in meshnet.diff(netns=judged.pod.name).mismatch
+
+
+@pytest.mark.parametrize("kind", ["redirect"])
+@pytest.mark.parametrize(
+    "command", ["addr add 10.77.0.1/32", in_sample("route add local 10.77.0.0/24", is_sampled=False)]
+)
+def test_an_address_on_lo_is_the_pods_own(judged, command):
+    script = f"{{ip}} {command} dev lo; {{same}} -t nat -I PREROUTING -d 10.77.0.1 -j ACCEPT"
+    add_other_rule(judged, script, 4)
+    assert "> 10.77.0.1:80/tcp" in meshnet.diff(netns=judged.pod.name).mismatch
+
+
+STRAY_RULES = {
+    "excluded port translated": "{same} -t nat -A PREROUTING -p tcp --dport 15021 -j REDIRECT --to-ports 15020",
+    "policy rule for arriving packets": "{ip} rule add pref 50 iif eth0 lookup main",
+    "published port": (
+        "{same} -t nat -A PREROUTING -m addrtype --dst-type LOCAL -p tcp --dport 8080 -j DNAT --to {server}:80"
+    ),
+}
+"""Each matters only to packets that arrive for another host or for localhost."""
+
+
+@pytest.mark.parametrize("kind", ["default"])
+@pytest.mark.parametrize(
+    ("name", "family"),
+    [
+        in_sample(name, family, is_sampled=(name, family) == ("excluded port translated", 4))
+        for name in STRAY_RULES
+        for family in (4, 6)
+    ],
+)
+def test_packets_that_a_pod_never_gets_do_not_count(judged, name, family):
+    before = judged.where_connections_go()
+    add_other_rule(judged, STRAY_RULES[name], family)
+    assert judged.where_connections_go() == before
+    assert not wrong_answers(f"{judged.kind}: {name}, IPv{family}", judged.answers(), all_say(True))
+
+
 @pytest.mark.parametrize(
     "kind", [in_sample(kind, is_sampled=kind == "redirect") for kind in KINDS if BACKENDS[kind] != "nftables"]
 )
