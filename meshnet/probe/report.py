@@ -49,16 +49,20 @@ def format_report(result: Findings, *, verbose: bool) -> str:
     failures = _failed_probes(result)
     lines = [f"{'ok' if result.passes() else 'failed'}: {first_line(result)}"]
     explained: tuple[Cause | ProgramFault, ...] = (*result.causes, *result.program_faults)
+    rule_faults = _rule_faults(result)
+    is_one_fault = bool(failures and rule_faults) and not (explained or verbose)
+    if is_one_fault:  # the probes only show its effects, so the table is enough for them
+        lines += [f"        {fault}" for fault in rule_faults]
     for fault in explained:
         if fault is not explained[0]:  # which is the first line
             lines.append(f"failed: {fault.summary}")
         lines.append(f"        fix: {fault.fix}")
     lines += _connection_lines(result)
-    listed = result.probes if verbose else [probe for probe in failures if not probe.leg]
+    listed = result.probes if verbose else [probe for probe in failures if is_one_fault or not probe.leg]
     if listed:
         lines += ["", table(("flow", "", "predicted", "observed", "ok"), list(map(_row, listed))), ""]
-    for probe in failures:
-        lines += _failure_lines(probe)
+    if not is_one_fault:
+        lines += [line for probe in failures for line in _failure_lines(probe)]
     lines += _firewall_lines(result)
     lines += [f"not probed: {skipped}" for skipped in result.not_probed]
     if verbose:
@@ -66,7 +70,8 @@ def format_report(result: Findings, *, verbose: bool) -> str:
     if result.probes:
         passed = len(result.probes) - len(failures)
         lines.append(f"{passed} of {len(result.probes)} probes behaved as the spec predicts")
-    lines += _loss_lines(result)
+    if not is_one_fault:
+        lines += [f"failed: {fault}" for fault in rule_faults]
     if result.doctor_command:
         lines.append(f"to find the cause, run: {result.doctor_command}")
     return "\n".join(lines)
@@ -201,10 +206,10 @@ def _firewall_lines(result: Findings) -> Iterator[str]:
         yield f"{start}, but blocked by the firewall in {chain}: {count} of the probes"
 
 
-def _loss_lines(result: Findings) -> Iterator[str]:
-    """Yield what the stage "rules" has found, unless that is the first line."""
+def _rule_faults(result: Findings) -> list[str]:
+    """Return what the stage "rules" has found, unless that is the first line."""
     problems = filter(None, (result.mismatch, *_losses(result)))
-    yield from (f"failed: {problem}" for problem in problems if problem != first_line(result))
+    return [problem for problem in problems if problem != first_line(result)]
 
 
 def _losses(result: Findings) -> Iterator[str]:
