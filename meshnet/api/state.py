@@ -85,14 +85,14 @@ def _with_judgement(session: Session, result: Status) -> Status:
     in_sync = None if judgement.error else judgement.follows
     specs = tuple(dataclasses.replace(entry, in_sync=in_sync) for entry in result.specs)
     result = dataclasses.replace(result, specs=specs, differences=())
-    if judgement.error:
-        return dataclasses.replace(result, unknown=judgement.reason)
     if result.unstored:
         spec = judgement.spec
         summary = summarise(spec, session.facts_of(spec), may_be_host=may_be_host(session.namespace))
         has_record = judgement.origin is SpecOrigin.RECORD
         unstored = dataclasses.replace(result.unstored, summary=summary, is_complete=in_sync, has_record=has_record)
         result = dataclasses.replace(result, unstored=unstored)
+    if judgement.error:
+        return dataclasses.replace(result, unknown=judgement.reason)
     if judgement.follows:
         return result
     # What apply would change says nothing about another program's rule.

@@ -103,7 +103,7 @@ class UnstoredRules:
     """Rules of meshnet without a stored spec, such as those of 0.2.0, meshnet-init or the CNI plugin.
 
     ``summary`` and ``is_complete`` refer to the spec in the pod's record, or else to the spec that the rules add up
-    to. The latter is None if there is neither.
+    to. The latter is None if there is neither, or if it is unknown whether the pod follows that spec.
     """
 
     count: int
@@ -113,11 +113,11 @@ class UnstoredRules:
     has_record: bool = False
 
     def __str__(self) -> str:
-        if self.is_complete is None:
+        if self.is_complete is None and not self.summary:
             advice = "apply their spec with `meshnet apply` to store it, or check them with `meshnet diff SPEC`"
             title = f"{self.count} rules and routes have no stored spec: {advice}"
         else:
-            state = "in sync" if self.is_complete else "DRIFTED"
+            state = {True: "in sync", False: "DRIFTED", None: "unknown"}[self.is_complete]
             source = "record" if self.has_record else f"{self.count} rules and routes"
             title = f"a pod (Interception, read from its {source}): {state}"
         summary = [paragraph(line, "  ") for line in self.summary]

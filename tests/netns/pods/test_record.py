@@ -88,6 +88,47 @@ def test_a_lost_rule_is_one_message(pod):
     assert (compared.code, compared.out.count("\n"), compared.err, verified.err) == (1, 1, "", "")
 
 
+def test_a_lost_rule_that_probes_notice_is_one_message(pod):
+    write(pod, DEFAULT)
+    run(pod.pod, "ip", "rule", "del", "lookup", "133")
+    first, second, *others = meshnet.verify(netns=pod.name).text(verbose=False).splitlines()
+    assert first.startswith("failed: traffic does not get through")
+    assert second.strip().startswith("the kernel has lost `ip -4 rule")
+    assert not [line for line in others if line.startswith("failed") or "has lost" in line]
+
+
+def test_status_names_a_pod_whose_state_is_unknown(pod):
+    write(pod, DEFAULT)
+    run(pod.pod, "iptables-nft", "-t", "nat", "-I", "OUTPUT", "-m", "dscp", "--dscp", "4", "-j", "ACCEPT")
+    status = meshnet.status(netns=pod.name)
+    assert status.unknown
+    assert str(status).startswith("a pod (Interception, read from its record): unknown")
+
+
+def test_doctor_accepts_a_family_that_an_inet_table_leaves_out(pod):
+    write(pod, DEFAULT, "nftables")
+    assert not [finding for finding in meshnet.doctor(netns=pod.name) if finding.family == 6]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "outbound: {mode: none}",
+        pytest.param("inbound: {ports: []}\noutbound: {cidrs: []}", marks=pytest.mark.long),
+        pytest.param("interfaces: {exclude: [eth0]}", marks=pytest.mark.long),
+        pytest.param("profile: istio\ninbound: {mode: redirect, ports: []}", marks=pytest.mark.long),
+    ],
+    ids=["one-direction", "nothing", "interface", "istio"],
+)
+def test_doctor_accepts_a_listener_that_the_spec_leaves_idle(pod, settings):
+    write(pod, spec(f"families: [ipv4]\n{settings}"))
+    with pod.pod.entered():
+        listeners = Listeners(listener_configs(DEFAULT, 4, [("tcp", 8080)]))
+    with listeners:
+        findings = meshnet.doctor(netns=pod.name)
+    assert {finding.kind for finding in findings} <= {"loop"}, str(findings)
+
+
 @pytest.mark.parametrize(
     "settings",
     [

@@ -11,6 +11,7 @@ from meshnet.diagnosis.doctor.checks.lost_rules import SOCKET_KINDS
 from meshnet.diagnosis.doctor.report import Finding
 
 EXCLUSION_KINDS = ("earlier-rule", "half-excluded", "not-redirected")
+OMISSION_KINDS = ("half-rules", "not-redirected")
 
 
 def with_pod_state(findings: list[Finding], pod: PodState, namespace_option: str, *, is_asked: bool) -> list[Finding]:
@@ -62,9 +63,13 @@ def _patches_rules(finding: Finding) -> bool:
 def _is_wanted(finding: Finding, pod: PodState) -> bool:
     if finding.kind == "one-family":
         return pod.names_families
-    if finding.culprit is None or _blames_foreign_rule(finding):
+    if _blames_foreign_rule(finding):
         return False
     has_other_own_rules = pod.mismatch and not pod.culprit
+    if finding.culprit is None:
+        # A spec that is read from the rules can't excuse an error, because it lacks whatever they have lost.
+        is_excused = bool(pod.spec_json) or finding.severity != "error"
+        return finding.kind in OMISSION_KINDS and is_excused and not (has_other_own_rules or pod.unknown)
     is_refusal = RuleId.from_comment(finding.culprit.comment).has_pass("closed-port")
     return not has_other_own_rules and (finding.kind in EXCLUSION_KINDS or is_refusal)
 

@@ -47,6 +47,8 @@ def find_omissions(system: System, answers: Sequence[Answer], other: Sequence[An
     yield from _missing_captures(system, answers, other)
     if system.captures:
         return
+    if system.is_pod and _captured_directions(other):
+        return  # an inet table shows the other family's return path in this one too
     if not any(entry.question.upstream or entry.question.reply_table for entry in answers):
         yield from _idle_return_path(system, other)
 
