@@ -225,7 +225,7 @@ def test_another_program_adds_a_rule(judged, name, family):
 @pytest.mark.parametrize("family", [4, in_sample(6, is_sampled=False)])
 def test_a_policy_rule_takes_only_the_replies_away(judged, family):
     before = judged.where_connections_go()
-    add_other_rule(judged, "{ip} rule add pref 50 iif lo ipproto tcp sport 80 lookup main", family)
+    add_other_rule(judged, "{ip} rule add pref 50 iif lo lookup main", family)
     assert judged.where_connections_go() == before | {f"proxy to application {family}": None}
     assert not wrong_answers(f"{judged.kind}: replies, IPv{family}", judged.answers(), all_say(False))
     assert "does not get back to the proxy" in meshnet.diff(netns=judged.pod.name).mismatch
