@@ -154,7 +154,7 @@ def judge_deletion(judged, text, has_changed):
 
 SAMPLED_DELETIONS = {
     "default": "record=1|rule pref.*fwmark",
-    "long": "nat.out.exclude.cidrs",
+    "long": "nat.out.exclude.cidrs|record=1",
     "0.8.0": "^iptables.*-A PREROUTING.*nat.in.entry",
 }
 

@@ -322,7 +322,7 @@ def _marks(rules: Selection) -> Marks:
         "outbound": rules.select(
             "*.own-pod.[ugs]id*", "*.tproxy.loopback", "*.guard.itself", "*.clash.mark", "*.otherwise.*"
         ),
-        "connection": rules.select("*.gateway.reroute", "*.select.out.*"),
+        "connection": rules.select("*.gateway.reroute", "*.select.out.*", "*.closed-port.*"),
     }
     mask = next((mask for _, mask in _mark_values(rules)), Marks().mask)
     numbers = {
