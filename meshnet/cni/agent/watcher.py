@@ -292,7 +292,7 @@ class Watcher:
         if self._written_at is None:
             return
         age = self._clock() - self._written_at
-        plan = self._installer.plan()
+        plan = self._installer.plan_without_binary()
         if not (plan.entry_steps or plan.upkeep_steps):
             if age >= SETTLE_SECONDS:
                 self._written_at = None

@@ -7,6 +7,7 @@ their own libcni. So the evidence is the executable: libcni has had the key belo
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -54,8 +55,13 @@ def runtime_fingerprint(paths: NodePaths) -> tuple[Fingerprint, ...]:
 
 def _reads_folders(paths: NodePaths, program: str) -> bool:
     """A running process may be older than its file, and the next boot may start any of the installed files."""
-    executables = (*_running(paths.root, program), *_installed(paths, program))
-    return bool(executables) and all(_contains(path, LIBCNI_KEY) for path in executables)
+    is_known = False
+    # Lazily, because the search for processes is slow, and pods on an older runtime miss the entry meanwhile.
+    for path in itertools.chain(_installed(paths, program), _running(paths.root, program)):
+        if not _contains(path, LIBCNI_KEY):
+            return False
+        is_known = True
+    return is_known
 
 
 def _installed(paths: NodePaths, program: str) -> list[str]:

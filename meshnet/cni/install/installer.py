@@ -130,6 +130,7 @@ class Installer:
         """The fingerprints of the build and the installed plugin when they last had the same digest."""
         self._working_binary: object = None
         """That of the plugin when it last started. Either check is too slow to repeat while pods miss the entry."""
+        self._launcher_in_use: object = None
 
     @property
     def paths(self) -> NodePaths:
@@ -155,7 +156,8 @@ class Installer:
 
         Raises NotReady if the plugin's entry cannot be added yet, for example because the node has no network. By
         default, nothing is changed in that case. With ``allow_partial``, the support files are still installed, and
-        what is installed already is kept up to date.
+        what is installed already is kept up to date. A lost entry is then restored first, and the plugin's files are
+        compared in the next call.
 
         Raises ToolError or PermissionMissing if a file cannot be changed, and ToolError if the plugin doesn't start.
         """
@@ -163,9 +165,14 @@ class Installer:
             if self._paths.multus:  # Multus doesn't create its directory
                 os.makedirs(self._conf_dir, exist_ok=True)
             with lock_directory(self._conf_dir):
-                plan = self.plan()
+                plan = self.plan_without_binary()
+                if allow_partial and plan.entry_steps and plan.blocker is None and self._is_known_binary():
+                    self._apply(plan.support_steps, plan.entry_steps)
+                    return plan
+                plan = self._add_binary_steps(plan)
                 if plan.blocker is None:
                     self._install(plan.support_steps, plan.entry_steps)
+                    self._launcher_in_use = self._launcher_fingerprint()
                     return plan
                 if allow_partial:
                     self._install(plan.support_steps, plan.upkeep_steps)
@@ -205,10 +212,13 @@ class Installer:
 
     def plan(self) -> InstallPlan:
         """Return the plan for ``install`` without changing anything. Raises OSError if a file is unreadable."""
+        return self._add_binary_steps(self.plan_without_binary())
+
+    def plan_without_binary(self) -> InstallPlan:
+        """Like ``plan``, but don't compare the plugin's files, which takes most of the time."""
         support_steps: tuple[Step, ...] = ()
         try:
-            support_steps = self._binary_steps()
-            support_steps += self._kubeconfig_steps()
+            support_steps = self._kubeconfig_steps()
             if self._paths.multus:
                 entry_steps = multus.config_steps(self._conf_dir, self._build_entry())
                 return InstallPlan(support_steps, entry_steps, blocker=self._absent_binary_error())
@@ -273,9 +283,14 @@ class Installer:
     def _install(self, support_steps: tuple[Step, ...], entry_steps: tuple[Step, ...]) -> None:
         """Execute the steps. No entry is written before the plugin has started once."""
         is_copied = any(isinstance(step, CopyPlugin) for step in support_steps)  # that step starts it
-        adds_entry = any(isinstance(step, Write) and names_plugin(step.after) for step in entry_steps)
+        adds_entry = _adds_entry(entry_steps)
         if adds_entry and not is_copied and self._binary_fingerprint() != self._working_binary:
             self._check_plugin(f"{self._mounted_bin_dir}/{BINARY_NAME}")
+        self._apply(support_steps, entry_steps)
+        if adds_entry or is_copied:
+            self._working_binary = self._binary_fingerprint()
+
+    def _apply(self, support_steps: tuple[Step, ...], entry_steps: tuple[Step, ...]) -> None:
         self._needs_reload |= bool(entry_steps)
         try:
             self._execute((*support_steps, *entry_steps))
@@ -283,9 +298,7 @@ class Installer:
             if self._needs_reload:
                 reload_folders(self._conf_dir)
                 self._needs_reload = False
-        self.entry_writes += adds_entry
-        if adds_entry or is_copied:
-            self._working_binary = self._binary_fingerprint()
+        self.entry_writes += _adds_entry(entry_steps)
 
     def _remove_entries(self, steps: tuple[Step, ...]) -> None:
         for directory in self._conf_dirs_to_clean():
@@ -319,6 +332,13 @@ class Installer:
     def _check_plugin(self, path: str) -> None:
         require_working_plugin(path, self._paths.root)
 
+    def _is_known_binary(self) -> bool:
+        """Return whether the plugin is the one that pods already got, and could be copied again if it were damaged."""
+        return bool(self._desired.build_dir) and self._launcher_fingerprint() == self._launcher_in_use
+
+    def _add_binary_steps(self, plan: InstallPlan) -> InstallPlan:
+        return replace(plan, support_steps=(*self._binary_steps(), *plan.support_steps))
+
     def _binary_steps(self) -> tuple[Step, ...]:
         """Return the step that copies the plugin binary, or () if no copy is needed."""
         build_dir = self._desired.build_dir
@@ -341,7 +361,10 @@ class Installer:
         """Return a value that changes along with any file of the installed plugin."""
         installed_dir = version_in_use(self._mounted_bin_dir)
         files = tree_fingerprint(f"{self._mounted_bin_dir}/{installed_dir}") if installed_dir else None
-        return file_fingerprint(f"{self._mounted_bin_dir}/{BINARY_NAME}"), files
+        return self._launcher_fingerprint(), files
+
+    def _launcher_fingerprint(self) -> object:
+        return file_fingerprint(f"{self._mounted_bin_dir}/{BINARY_NAME}")
 
     def _kubeconfig_steps(self) -> tuple[Step, ...]:
         """Return the step that writes the kubeconfig, or () if it is up to date or not needed.
@@ -406,6 +429,10 @@ class Installer:
             "install Python 3.11 or later on the node, and run this command again\n"
             "or build the plugin with `make cni-binary`, then install it with --packed dist/meshnet-cni",
         )
+
+
+def _adds_entry(steps: tuple[Step, ...]) -> bool:
+    return any(isinstance(step, Write) and names_plugin(step.after) for step in steps)
 
 
 def _network_notices(network: Network, copied_file: str) -> list[str]:

@@ -187,7 +187,7 @@ class NetworkFiles:
             return
         parse_plugins(text)  # raises NotReady if the plugin can't run in this network
         # podman and nerdctl don't rewrite a network, and would leave its folder behind when they delete it.
-        has_folder_entry = is_for_pods and self._add_to_folder(file, entry)
+        has_folder_entry = is_for_pods and not self._has_linked_folder(file) and self._add_to_folder(file, entry)
         if not has_folder_entry and (folder_entry := self._folder_entry_name(file)):
             self._files.remove(folder_entry)
         if has_folder_entry and is_folder_read:
@@ -238,7 +238,8 @@ class NetworkFiles:
             if (network.file == main_file or network.name in names) and not multus.is_multus(network):
                 with contextlib.suppress(NotReady):  # pods have the plugin without it
                     parse_plugins(self._files.text(network.file))
-                    self._add_to_folder(network.file, entry)
+                    if not self._has_linked_folder(network.file):
+                        self._add_to_folder(network.file, entry)
 
     def _add_to_copy(self, file: str, entry: dict[str, Any], can_add_file: bool) -> str:
         copy = self._copies.write(file, entry)
@@ -278,6 +279,11 @@ class NetworkFiles:
         path = self._files.path(folder)
         is_taken = os.path.lexists(path) and not os.path.isdir(path)
         return f"{folder}/{FOLDER_FILE}" if folder and not is_taken else ""
+
+    def _has_linked_folder(self, file: str) -> bool:
+        """A link may lead out of the node's root, and the uninstallers before 0.10.0 miss an entry behind it."""
+        folder = os.path.dirname(self._folder_entry_name(file))
+        return bool(folder) and os.path.islink(self._files.path(folder))
 
     def _other_folder_files(self, file: str) -> list[str]:
         names = folder_files(self._directory, file, _decode(self._files.text(file)))

@@ -217,6 +217,36 @@ def test_a_list_whose_folder_cannot_run_the_plugin_is_edited(tmp_path, reads_fol
     assert node.plugin_types(ORIGINAL) == ["bridge", "meshnet-cni"]
 
 
+@both_runtimes
+def test_no_entry_is_put_behind_a_link_to_a_folder(node, tmp_path):
+    (tmp_path / "elsewhere").mkdir()
+    (node.conf_dir / "n").symlink_to(tmp_path / "elsewhere")
+    assert node.poll()
+    assert os.listdir(tmp_path / "elsewhere") == []
+    assert node.plugin_types(ORIGINAL) == ["bridge", "meshnet-cni"]
+
+
+@pytest.mark.parametrize("was_installed", [True, False])
+def test_a_lost_entry_is_restored_before_anything_slow(tmp_path, monkeypatch, was_installed):
+    build = tmp_path / "packed"
+    build.mkdir()
+    (build / "meshnet-cni").write_text(PLUGIN)
+    (build / "meshnet-cni").chmod(0o755)
+    node = WatchedNode(tmp_path, reads_folders=False, build_dir=str(build))
+    if was_installed:
+        Installer(DesiredState(node.paths, {"interception": {}}, str(build)), print).install()
+    node.poll()
+    node.original.write_text(CONFLIST)
+    (node.bin_dir / "meshnet-cni").resolve().with_name("stray").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr("meshnet.cni.install.installer.tree_fingerprint", lambda _: pytest.fail("walked the plugin"))
+        patch.setattr("meshnet.cni.install.folder_readers.list_directory", lambda _: pytest.fail("listed processes"))
+        assert node.poll()
+    assert node.plugin_types(ORIGINAL) == ["bridge", "meshnet-cni"]
+    assert node.poll()
+    assert not (node.bin_dir / "meshnet-cni").resolve().with_name("stray").exists()
+
+
 @pytest.mark.parametrize("reads_folders", [True])
 @pytest.mark.parametrize(("root", "is_known"), [("node", False), ("pod", True)])
 def test_an_older_runtime_that_still_runs_on_the_node_counts(node, tmp_path, root, is_known):
