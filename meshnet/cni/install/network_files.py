@@ -46,7 +46,7 @@ from meshnet.cni.install.networks import (
     list_networks,
     read_network,
 )
-from meshnet.cni.install.node_files import TEMP_PREFIX, Step, list_directory
+from meshnet.cni.install.node_files import TEMP_PREFIX, Step, list_directory, read_text
 from meshnet.cni.install.pending_files import PendingFiles
 from meshnet.core.model.errors import NotReady
 
@@ -151,7 +151,10 @@ class NetworkFiles:
         names = {other.name for other in list_networks(self._directory)}
         if "" in names:
             return  # that file may be in the middle of a rewrite
-        written_at = os.path.getmtime(self._files.path(network.file))
+        path = self._files.path(network.file)
+        if names_plugin(read_text(path)):
+            return  # its time may be that of meshnet's own edit
+        written_at = os.path.getmtime(path)
         for file in folder_entries(self._directory):
             # An older file is merely next in line while a provider restarts, which must find its folder again.
             if os.path.dirname(file) not in names and written_at >= os.path.getmtime(self._files.path(file)):

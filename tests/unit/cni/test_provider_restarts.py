@@ -140,8 +140,9 @@ def test_a_restarting_provider_finds_its_folder_again(node):
     os.utime(node.put("99-fallback.conflist", CONFLIST.replace('"n"', '"fallback"')), (0, 0))
     node.poll()
     node.original.unlink()
-    assert node.poll()
-    assert FOLDER_ENTRY in node.content()
+    for _ in range(2):
+        assert node.poll()
+        assert FOLDER_ENTRY in node.content()
 
 
 @both_runtimes
