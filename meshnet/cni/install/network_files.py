@@ -46,7 +46,7 @@ from meshnet.cni.install.networks import (
     list_networks,
     read_network,
 )
-from meshnet.cni.install.node_files import TEMP_PREFIX, Step, list_directory
+from meshnet.cni.install.node_files import TEMP_PREFIX, Step, list_directory, read_text
 from meshnet.cni.install.pending_files import PendingFiles
 from meshnet.core.model.errors import NotReady
 
@@ -151,7 +151,10 @@ class NetworkFiles:
         names = {other.name for other in list_networks(self._directory)}
         if "" in names:
             return  # that file may be in the middle of a rewrite
-        written_at = os.path.getmtime(self._files.path(network.file))
+        path = self._files.path(network.file)
+        if names_plugin(read_text(path)):
+            return  # its time may be that of meshnet's own edit
+        written_at = os.path.getmtime(path)
         for file in folder_entries(self._directory):
             # An older file is merely next in line while a provider restarts, which must find its folder again.
             if os.path.dirname(file) not in names and written_at >= os.path.getmtime(self._files.path(file)):
@@ -187,7 +190,7 @@ class NetworkFiles:
             return
         parse_plugins(text)  # raises NotReady if the plugin can't run in this network
         # podman and nerdctl don't rewrite a network, and would leave its folder behind when they delete it.
-        has_folder_entry = is_for_pods and self._add_to_folder(file, entry)
+        has_folder_entry = is_for_pods and not self._has_linked_folder(file) and self._add_to_folder(file, entry)
         if not has_folder_entry and (folder_entry := self._folder_entry_name(file)):
             self._files.remove(folder_entry)
         if has_folder_entry and is_folder_read:
@@ -238,7 +241,8 @@ class NetworkFiles:
             if (network.file == main_file or network.name in names) and not multus.is_multus(network):
                 with contextlib.suppress(NotReady):  # pods have the plugin without it
                     parse_plugins(self._files.text(network.file))
-                    self._add_to_folder(network.file, entry)
+                    if not self._has_linked_folder(network.file):
+                        self._add_to_folder(network.file, entry)
 
     def _add_to_copy(self, file: str, entry: dict[str, Any], can_add_file: bool) -> str:
         copy = self._copies.write(file, entry)
@@ -278,6 +282,11 @@ class NetworkFiles:
         path = self._files.path(folder)
         is_taken = os.path.lexists(path) and not os.path.isdir(path)
         return f"{folder}/{FOLDER_FILE}" if folder and not is_taken else ""
+
+    def _has_linked_folder(self, file: str) -> bool:
+        """A link may lead out of the node's root, and the uninstallers before 0.10.0 miss an entry behind it."""
+        folder = os.path.dirname(self._folder_entry_name(file))
+        return bool(folder) and os.path.islink(self._files.path(folder))
 
     def _other_folder_files(self, file: str) -> list[str]:
         names = folder_files(self._directory, file, _decode(self._files.text(file)))
