@@ -34,7 +34,7 @@ MODULES_THAT_START_PROGRAMS = {
     "other commands": {
         "cni/install/python_plugin.py",
         "cni/install/trial.py",
-        "cni/install/node.py",
+        "cni/install/readiness.py",
         "cni/kubeconfig.py",
         "cli/commands/lab.py",
         "core/kernel/engines.py",

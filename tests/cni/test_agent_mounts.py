@@ -8,7 +8,7 @@ import pytest
 
 from tests.netns.rigging.commands import MESHNET
 from tests.running import output_of
-from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
+from tests.unit.cni.nodes import CONFLIST, FOLDER_ENTRY, PLUGIN, Node
 
 SCRIPT = """
 snap=var/snap/microk8s; list=args/cni-network/10-a.conflist
@@ -34,8 +34,9 @@ def test_the_agent_exits_for_new_mounts_after_a_snap_refresh(tmp_path):
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
     result = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
     assert (result.returncode, "has become read-only" in result.stderr) == (3, True), result.stderr
-    copy = tmp_path / "node/var/snap/microk8s/2/args/cni-network/10-a.by-meshnet.conflist"
-    assert "meshnet-cni" in copy.read_text()
+    networks = tmp_path / "node/var/snap/microk8s/2/args/cni-network"
+    assert "meshnet-cni" in (networks / "10-a.conflist").read_text()
+    assert "meshnet-cni" in (networks / FOLDER_ENTRY).read_text()
 
 
 @pytest.mark.slow

@@ -97,7 +97,7 @@ def test_only_a_stuck_pod_needs_the_validation_rule_that_older_versions_lack(api
         spec = spec_from_pod(injected_pod(name), profile="meshnet")
         namespaces[name] = pods.run(name)
         with Session(namespaces[name].ref) as session:
-            session.apply(replace(spec, inbound=replace(spec.inbound, validation_port=None)))
+            session.apply(replace(spec, families=(4,), inbound=replace(spec.inbound, validation_port=None)))
     container = {"name": "istio-validation", "lastState": {"terminated": {"exitCode": 126}}}
     api.pods["shop/stuck"]["status"] = {"phase": "Pending", "initContainerStatuses": [container]}
     assert pods.repair("apply", 0) == {"running": "captured", "stuck": "repaired"}

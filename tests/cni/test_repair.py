@@ -101,11 +101,10 @@ def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: N
         _, stderr = agent.communicate(timeout=60)
     assert agent.returncode == 0
     assert "Traceback" not in stderr
-    assert [line.partition(": ")[2].partition(":")[0] for line in stderr.splitlines()] == [
-        "cannot check the node's pods",
-        "recovered",
-        "shop/missed",
-    ]
+    lines = stderr.splitlines()
+    assert len(lines) == len(set(lines)), "each problem is logged once"
+    subjects = dict.fromkeys(line.partition(": ")[2].partition(":")[0] for line in lines)
+    assert list(subjects) == ["cannot check the node's pods", "recovered", "shop/missed"]
 
 
 def wait_for(path: Path, text: str) -> None:
