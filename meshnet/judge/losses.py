@@ -53,6 +53,15 @@ def lost_addresses(plan: Plan) -> Losses:
     return find_recorded_losses(Plan(routing=addresses), Plan())
 
 
+def lost_cgroups(plan: Plan, installed: Plan) -> Losses:
+    """Return the plan's rules whose cgroup was recreated. The installed ones look the same, but select the old one."""
+    planned = _count_ids(plan)
+    present = _count_ids(installed)
+    outdated = {rule_id.without_cgroup for rule_id in present if rule_id.cgroup and rule_id not in planned}
+    absent = (rule_id for rule_id in planned if rule_id.cgroup and rule_id not in present)
+    return Losses(tuple(rule_id for rule_id in absent if rule_id.without_cgroup in outdated))
+
+
 def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> Losses:
     """Compare a host with its specs. It has no record, but its store knows which rules were written."""
     session.compile(specs)  # for the istio profile, this makes Istio's own rules count as installed

@@ -9,11 +9,12 @@ from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.netlink.rtnetlink import addresses
 from meshnet.core.model.errors import MeshnetError, UsageError
 from meshnet.core.model.host_spec import AnySpec
+from meshnet.core.model.plan import Plan
 from meshnet.core.model.spec import ALL, Profile, Spec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.counters import sum_by_rule_id
-from meshnet.core.reconciler.read_record import Record, RecordError
+from meshnet.core.reconciler.read_record import Record, RecordError, read_record
 from meshnet.core.reconciler.record import pod_spec
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
@@ -21,8 +22,6 @@ from meshnet.host.store import read_store
 from meshnet.host.store_format import StoredSpec
 from meshnet.host.user_files import with_absolute_lists
 from meshnet.host.written_facts import with_written_facts
-from meshnet.judge.written import as_its_writer_read_it as as_its_writer_read_it
-from meshnet.judge.written import find_record
 
 NO_SPEC = "no spec is stored for this namespace"
 NO_SPEC_HINT = "pass a SPEC, or the pod's manifest with --pod"
@@ -39,6 +38,16 @@ class KnownSpecs:
     specs: tuple[AnySpec, ...]
     origin: SpecOrigin
     notices: tuple[str, ...] = ()
+
+
+def find_record(session: Session, installed: Plan) -> tuple[Record | None, str]:
+    """Return the pod's record, or else what is wrong with it, which also becomes a warning of the session."""
+    try:
+        return read_record(installed), ""
+    except RecordError as error:
+        problem = f"ignoring the pod's record, because {error}"
+        session.warn(problem)
+        return None, problem
 
 
 def find_specs(session: Session) -> KnownSpecs:

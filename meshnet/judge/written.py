@@ -18,14 +18,15 @@ from meshnet.core.model.plan import Plan, without_record
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
-from meshnet.core.reconciler.read_record import Record, RecordError, has_digest, read_record
+from meshnet.core.reconciler.read_record import Record, RecordError, has_digest
 from meshnet.core.reconciler.record import rules_digest
 from meshnet.core.reconciler.requirements import with_written_rules
 from meshnet.core.reconciler.session import Session
 from meshnet.core.spec.recover.fields import ISTIO_RULES
-from meshnet.judge.losses import Losses, find_recorded_losses, lost_addresses
+from meshnet.judge.losses import Losses, find_recorded_losses, lost_addresses, lost_cgroups
 from meshnet.judge.pod_rules import read_pod
 from meshnet.judge.references import VALIDATION_RULE, in_both_profiles, node_of_rules
+from meshnet.judge.specs import find_record
 
 
 class Condition(Enum):
@@ -43,16 +44,6 @@ class Written:
     condition: Condition
     record: Record | None = None
     losses: Losses = Losses()
-
-
-def find_record(session: Session, installed: Plan) -> tuple[Record | None, str]:
-    """Return the pod's record, or else what is wrong with it, which also becomes a warning of the session."""
-    try:
-        return read_record(installed), ""
-    except RecordError as error:
-        problem = f"ignoring the pod's record, because {error}"
-        session.warn(problem)
-        return None, problem
 
 
 def use_written_facts(session: Session, spec: Spec) -> tuple[Record | None, str]:
@@ -76,6 +67,8 @@ def check_written(
     plan = session.compile(spec)
     if not _rule_ids(installed):
         return Written(Condition.ABSENT, record, find_recorded_losses(plan, installed))
+    if losses := lost_cgroups(plan, installed):
+        return Written(Condition.DAMAGED, record, losses)
     if record is None:
         return _check_without_record(session, spec, installed, is_starting)
     is_intact = record.matches(installed) and not _is_switched_off(installed)

@@ -91,7 +91,11 @@ def marked_tests():
     """Yield each law's and regression's test, with the numbers of its laws."""
     pattern = re.compile(r"^@pytest\.mark\.(?:law\((.*?)\)|regression)$.*?^def (\w+)", re.MULTILINE | re.DOTALL)
     for path in set(ROOT.glob("tests/**/test_*.py")) - {Path(__file__)}:
-        for numbers, name in pattern.findall(path.read_text()):
+        text = path.read_text()
+        marked = pattern.findall(text)
+        if whole_file := re.search(r"(?m)^pytestmark = .*pytest\.mark\.law\((.*?)\)", text):
+            marked += [(whole_file[1], name) for name in re.findall(r"(?m)^def (test_\w+)", text)]
+        for numbers, name in marked:
             yield f"{path.relative_to(ROOT)}::{name}", re.findall(r"\d+", numbers)
 
 
@@ -99,7 +103,7 @@ def test_the_table_of_laws_names_their_tests():
     rows = re.findall(r"(?m)^\| (\d+) \|(.*)", (ROOT / "docs/development/architecture.md").read_text())
     listed = {(number, path) for number, row in rows for path in re.findall(r"`(tests/\S+)`", row)}
     assert listed == {(number, test.partition("::")[0]) for test, numbers in marked_tests() for number in numbers}
-    assert {number for number, _ in listed} == set("12345678")
+    assert {number for number, _ in listed} == set("123456789")
 
 
 def test_ci_runs_the_laws_the_regressions_and_what_the_security_page_cites():

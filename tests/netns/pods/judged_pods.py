@@ -12,7 +12,7 @@ import meshnet
 from meshnet.api import checkup, verifier
 from meshnet.api.verify_stages.target import CannotRun
 from meshnet.cni.agent import repair
-from meshnet.cni.plugin import entry
+from meshnet.cni.plugin import child, entry
 from meshnet.cni.plugin.config import parse_config
 from meshnet.cni.plugin.selection import Decision
 from meshnet.cni.protocol import DRIFTED
@@ -85,6 +85,8 @@ class JudgedPod:
                 command, _, text = part.partition("\n")
                 run(pod.pod, *command.split(), text=f"{text}\n")
         monkeypatch.setattr(repair, "decide_for_running_pod", lambda *_: Decision(self.spec, "the test's"))
+        # The child is a fork of the test's process, which may be above the limit already.
+        monkeypatch.setattr(child, "limit_memory", lambda *_: None)
         _skip_probes_after_a_failure(monkeypatch)
         _skip_simulation_after_a_loss(monkeypatch)
 
