@@ -9,15 +9,17 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
+from itertools import filterfalse
 
 from meshnet.core.kernel.netfilter.ipset_members import read_ipsets
-from meshnet.core.kernel.netlink import rtnetlink
+from meshnet.core.kernel.netlink import flow_routes, rtnetlink
 from meshnet.core.kernel.netlink.rtnetlink import InterfaceAddress, RoutingState
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.hooks import BUILT_IN_CHAINS, BaseChain
 from meshnet.core.model.names import ISTIO_PREFIX, ISTIO_TABLES
 from meshnet.core.model.observed.network import IpSet
 from meshnet.core.model.plan import Plan, RoutingEntry
+from meshnet.core.model.routing import PolicyRule
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
 from meshnet.core.rules.extensions.nat import Translate
@@ -80,17 +82,26 @@ def read_pod(session: Session) -> Pod:
     active = read_active_rules(session.namespace)
     listed = {rule_set.family: _as_meant(rule_set, installed) for rule_set in active.rules}
     routing = {family: rtnetlink.read_routing(family) for family in FAMILIES}
+    other_entries = (entry for state in routing.values() for entry in other_routing(state, installed))
     return Pod(
         own_rules={family: _steering_part(_own_part(rule_set)) for family, rule_set in listed.items()},
         all_rules={family: _steering_part(rule_set) for family, rule_set in listed.items()},
         listed_rules=listed,
         routing=routing,
         own_routing=installed.routing,
-        other_routing=tuple(entry for state in routing.values() for entry in other_routing(state, installed)),
+        other_routing=tuple(filterfalse(_is_for_one_probe, other_entries)),
         addresses=tuple(address for family in FAMILIES for address in rtnetlink.addresses(family)),
         sets=read_ipsets(),
         table_ages=dict(_table_ages(active)),
     )
+
+
+def _is_for_one_probe(entry: RoutingEntry) -> bool:
+    """Return whether ``verify`` added this policy rule for a probe. A run that was killed leaves dozens."""
+    if not isinstance(entry, PolicyRule) or entry.protocol != flow_routes.PROTOCOL:
+        return False
+    is_between_two_addresses = all(end is not None and end.is_single for end in (entry.source, entry.destination))
+    return entry.table in flow_routes.TABLES and is_between_two_addresses
 
 
 def is_istios(table: str, chain: str) -> bool:

@@ -89,7 +89,8 @@ def test_an_http_listener_that_reuses_its_connection(pod, start, tmp_path):
     running.start_proxy(envoy_flags=("--http", "9000"))
     with application(pod, tmp_path, "answers") as (_, log):
         assert [connect(pod, 9000).application_saw for _ in range(2)] == ["127.0.0.6"] * 2
-        assert log().count("client 127.0.0.6") == 1 and log().count("request GET") == 6
+        # The proxy sends four of the requests, and closes its connection after a second without one.
+        assert log().count("client 127.0.0.6") < 4 and log().count("request GET") == 6
     assert "no application listens" in connect(pod, 9000).problem
 
 
