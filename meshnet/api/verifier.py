@@ -22,7 +22,7 @@ from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.reconciler.session import Session
 from meshnet.host.probe_counts import record_probes
-from meshnet.judge.written import as_its_writer_read_it
+from meshnet.judge.answer import as_its_writer_read_it
 from meshnet.probe.connect.endpoints import ApplicationPort, Destination
 from meshnet.probe.pod_ids import using_ids_of
 from meshnet.probe.results import Verification, merge

@@ -21,6 +21,7 @@ from meshnet.judge.pod_rules import Writer as Writer
 from meshnet.judge.specs import find_pod_spec
 from meshnet.judge.untouched import has_other_rules
 from meshnet.judge.written import Condition, Written, check_written, use_written_facts
+from meshnet.judge.written import as_its_writer_read_it as as_its_writer_read_it
 
 CHANGED = "the pod's rules have changed since they were written, as the checksum in its record shows"
 
