@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from itertools import filterfalse
 
 from meshnet.core.kernel.netfilter.ipset_members import read_ipsets
 from meshnet.core.kernel.netlink import flow_routes, rtnetlink
@@ -19,7 +18,7 @@ from meshnet.core.model.hooks import BUILT_IN_CHAINS, BaseChain
 from meshnet.core.model.names import ISTIO_PREFIX, ISTIO_TABLES
 from meshnet.core.model.observed.network import IpSet
 from meshnet.core.model.plan import Plan, RoutingEntry
-from meshnet.core.model.routing import PolicyRule
+from meshnet.core.model.routing import PolicyRule, Route
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
 from meshnet.core.rules.extensions.nat import Translate
@@ -36,6 +35,7 @@ from meshnet.diagnosis.subject import revise_rules
 from meshnet.judge.untouched import other_routing
 
 FAMILIES: tuple[Family, ...] = (4, 6)
+REFUSING_ROUTES = ("blackhole", "unreachable", "prohibit")
 
 
 class Writer(Enum):
@@ -89,11 +89,18 @@ def read_pod(session: Session) -> Pod:
         listed_rules=listed,
         routing=routing,
         own_routing=installed.routing,
-        other_routing=tuple(filterfalse(_is_for_one_probe, other_entries)),
+        other_routing=tuple(filter(_can_steer, other_entries)),
         addresses=tuple(address for family in FAMILIES for address in rtnetlink.addresses(family)),
         sets=read_ipsets(),
         table_ages=dict(_table_ages(active)),
     )
+
+
+def _can_steer(entry: RoutingEntry) -> bool:
+    """Return whether another program's entry counts. A route that only refuses packets is part of the firewall."""
+    if isinstance(entry, Route):
+        return entry.kind not in REFUSING_ROUTES
+    return not _is_for_one_probe(entry)
 
 
 def _is_for_one_probe(entry: RoutingEntry) -> bool:

@@ -43,6 +43,8 @@ def netns_name(namespace: Namespace) -> str:
 def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> None:
     """A namespace with foreign rules is unchanged after apply and remove."""
     foreign.populate(namespace, "iptables-nft" if backend == "iptables-nft" else "iptables-legacy")
+    # A foreign policy rule would send this address's connections to meshnet's table, and so past the proxy.
+    run(namespace, "ip", "addr", "del", "fd99::7/128", "dev", "lo")
     netns_args = ("--netns", netns_name(namespace), "--backend", backend, "-o", "json")
     before = snapshot(namespace)
 

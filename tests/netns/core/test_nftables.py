@@ -234,7 +234,7 @@ def test_killed_switch_leaves_complete_rules(namespace: Namespace, iptables_back
         if len(now.backends) > 1:
             found_both = True
             result = meshnet("diff", "-", "--netns", namespace.ref.text, "-o", "json", text=SPEC_HEADER)
-            assert (result.code, result.data["backend"]) == (1, "nftables")
+            assert (result.code, result.data["backend"]) == (0, "nftables")  # packets still follow the spec
             assert "also has active rules in" in result.data["reason"]
             assert any("tables-" in line for line in result.data["differences"])
         apply(namespace, TPROXY, old)
@@ -391,8 +391,8 @@ def test_unreadable_tables_are_reported(namespace: Namespace) -> None:
     apply(namespace, TPROXY, "iptables-nft")
     hide_tools_script = 'mount --bind /dev/null "$(readlink -f /usr/sbin/iptables-nft-save)"; exec "$@"'
     options = ("--netns", namespace.ref.text, "--backend", "nftables")
-    for command in (("apply", "-"), ("diff", "-"), ("remove",)):
+    for command, code in ((("apply", "-"), 0), (("diff", "-"), 3), (("remove",), 0)):
         result = meshnet(
             *command, *options, text=SPEC_HEADER, prefix=("unshare", "-m", "sh", "-c", hide_tools_script, "sh")
         )
-        assert result.code == 0 and "old meshnet rules may still be active there" in result.err, result.err
+        assert result.code == code and "old meshnet rules may still be active there" in result.err, result.err
