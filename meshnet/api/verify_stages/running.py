@@ -12,11 +12,10 @@ from meshnet.core.model.spec import Spec
 from meshnet.diagnosis.conversations.proxy_model import may_work_for
 from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.mesh import ADMIN_PORTS, MESH_AGENTS
-from meshnet.diagnosis.observe.processes import Programs, add_envoy, read_programs
+from meshnet.diagnosis.observe.processes import Programs, add_envoy, read_programs, with_ids_of_pod
 from meshnet.diagnosis.observe.proxies import sidecar
 from meshnet.diagnosis.observe.proxies.discover import add_proxy_configurations
 from meshnet.probe.listen import listener_configs
-from meshnet.probe.pod_ids import current_ids
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class RunningPrograms:
 
 
 def read_running_programs(namespace: Namespace, spec: Spec, network: NetworkConfig) -> RunningPrograms:
-    programs = _with_ids_of_pod(read_programs(namespace))
+    programs = with_ids_of_pod(read_programs(namespace))
     tcp = [sock for sock in programs.sockets if sock.transport == "tcp"]
     listeners = [sock for sock in tcp if spec.inbound.port.covers(sock.port)]
     listeners += [sock for sock in tcp if sock.port == spec.outbound.port]
@@ -59,16 +58,6 @@ def read_running_programs(namespace: Namespace, spec: Spec, network: NetworkConf
         configured=tuple(listener for listener in configured if listener.transport == "tcp"),
         applications=_applications(spec, programs),
         gaps=tuple(gap.summary for gap in of_proxy.unseen),
-    )
-
-
-def _with_ids_of_pod(programs: Programs) -> Programs:
-    ids = current_ids()
-    return replace(
-        programs,
-        sockets=tuple(map(ids.socket_in_pod, programs.sockets)),
-        connections=tuple(map(ids.socket_in_pod, programs.connections)),
-        processes=tuple(map(ids.process_in_pod, programs.processes)),
     )
 
 

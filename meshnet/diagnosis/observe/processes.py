@@ -48,7 +48,12 @@ def read_pod_programs(namespace: Namespace) -> Programs:
     """Return the programs with the ids that the rules match. In a pod's own user namespace, those aren't the node's."""
     programs = read_programs(namespace)
     with using_ids_of(namespace):
-        ids = current_ids()
+        return with_ids_of_pod(programs)
+
+
+def with_ids_of_pod(programs: Programs) -> Programs:
+    """Translate the node's ids to those of the pod whose ids are in use."""
+    ids = current_ids()
     return replace(
         programs,
         sockets=tuple(map(ids.socket_in_pod, programs.sockets)),
